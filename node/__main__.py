@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 
-from controlplane.base.system import exit_unless_linux
+from controlplane.base.system import exit_unless_linux, is_shutting_down
 
 if __name__ == "__main__":
     exit_unless_linux("python -m node")
@@ -41,9 +41,15 @@ log = logging.getLogger("quarterdeck.agent")
 
 async def _serve(config: AgentConfig) -> None:
     agent = Agent(config, clock=SystemClock(), rand=SystemRand())
+
+    def terminate() -> None:
+        if is_shutting_down():
+            agent.shut_down()
+        agent.stop()
+
     on_signals(
         {
-            signal.SIGTERM: agent.stop,
+            signal.SIGTERM: terminate,
             signal.SIGINT: agent.stop,
             signal.SIGPWR: agent.shut_down,
             signal.SIGUSR1: partial(agent.stop, leave_pods=True),
@@ -77,7 +83,9 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--pod-manifest-path", "manifests", type=click.Path(path_type=Path), help="A directory of static pods' manifests."
 )
-@click.option("--leave-pods", is_flag=True, help="Leave the pods running on SIGTERM. The next agent adopts them.")
+@click.option(
+    "--leave-pods/--stop-pods", default=True, show_default=True, help="Whether the pods keep running after SIGTERM."
+)
 @click.option(
     "--proxy/--no-proxy", default=True, show_default=True, help="Serve the addresses and DNS names of Services."
 )
@@ -295,9 +303,9 @@ def main(
 ) -> None:
     """Run a node agent: it joins the control plane at ENDPOINTS and runs the pods bound to it.
 
-    SIGTERM or Ctrl-C stops the pods, then the agent; a second one does not wait for the pods. SIGUSR1 leaves the pods
-    running, for the next agent to adopt. SIGPWR says that the machine goes down: then pods are stopped even with
-    --leave-pods.
+    SIGTERM or Ctrl-C stops the agent, and the next agent adopts its pods. With --stop-pods, or while systemd shuts the
+    machine down, the pods end first; a second signal does not wait for them. SIGPWR always ends the pods, and SIGUSR1
+    never does.
     """
     try:
         config = AgentConfig(
@@ -356,6 +364,7 @@ def main(
         sys.exit(2)
     setup_logging(log_level)
     raise_open_files_limit()
+    os.environ.setdefault("HOME", os.path.expanduser("~"))  # restic needs it, and systemd may not have set it
     os.umask(0o022)  # containers of any user must read their volumes and images; private files have explicit modes
     procs.restore_child_signals()
     try:

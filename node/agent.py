@@ -3,9 +3,9 @@
 At the start, the agent locks the state directory, binds both ports, and adopts the running containers that the runtime
 finds. Then it connects to a replica. It supervises the pods from the start, even without a control plane.
 
-When it stops, the agent ends its pods, unless ``leave_pods`` is set. It sends their last statuses to a replica if one
-accepts them within a second, says goodbye to the replica, and closes its ports. A second signal skips the rest of the
-pods' grace period.
+When it stops, the agent leaves its pods to the next agent, unless the machine shuts down or ``leave_pods`` is false. It
+sends their last statuses to a replica if one accepts them within a second, says goodbye to the replica, and closes its
+ports. A second signal skips the rest of the pods' grace period.
 
 After ``kill -9`` of the agent, its pods keep running. A new agent can adopt them, so no service is interrupted. To end
 the agent together with its pods, also kill the process groups in the pods' records.
@@ -274,8 +274,6 @@ class Agent:
         self._stop = asyncio.Event()
         self._told_to_stop = False
         self._leave_pods = config.leave_pods
-        #: Whether another agent replaces this one at once.
-        self._replaced = False
         self._adopted = False
 
     def _http_server(self, listen: str, *routes: web.RouteDef) -> ObservabilityServer:
@@ -380,7 +378,6 @@ class Agent:
         """
         if not self._stop.is_set():
             self._leave_pods = self._leave_pods or leave_pods
-            self._replaced = leave_pods
         elif self._told_to_stop and not (self._leave_pods or leave_pods):
             self.pods.hurry()
         self._told_to_stop = True
@@ -449,6 +446,7 @@ class Agent:
             )
             await self._end_pods(session)
         except DuplicateMachineError as error:
+            self._leave_pods = False
             try:
                 mark_duplicate(self._layout.root, str(error))
             finally:
@@ -471,8 +469,7 @@ class Agent:
         if self._leave_pods:
             log.info("agent is stopping, and its pods keep running pods=%d", len(self.pods.running_uids()))
             await self.pods.abandon()
-            if self._replaced:
-                await self._network.call_stand_in()
+            await self._network.call_stand_in()
         else:
             log.info("agent is stopping its pods pods=%d", len(self.pods.workers))
             self._record_boot_id("")
@@ -484,6 +481,8 @@ class Agent:
         await asyncio.wait({session}, timeout=GOODBYE_MAX_S)
         if not self.session.goodbye_confirmed:
             log.warning("event=goodbye_not_confirmed: the cluster may treat this stop as a failure of the node")
+            if self._leave_pods:
+                await self._volume_jobs.fence.close()
 
     def _pods_with_ips(self) -> list[tuple[Pod, str]]:
         workers = self.pods.workers.values()  # a terminated pod has given its address back
@@ -535,7 +534,8 @@ class Agent:
             await self._image_server.stop()
         await self._host_ports.stop()
         has_failed = not (self._adopted and self._stop.is_set())
-        await self._network.stop(leave_pods=self._leave_pods, replaced=self._replaced, keep_policies=has_failed)
+        replaced = self._leave_pods and not has_failed
+        await self._network.stop(leave_pods=self._leave_pods, replaced=replaced, keep_policies=has_failed)
         for closer in closers:
             await closer
         if self._lock_fd >= 0:
@@ -569,7 +569,8 @@ class Agent:
 
     async def _traffic_check(self, _request: web.Request) -> web.Response:
         """Answer the health check of a load balancer. Unlike ``/readyz``, it does not depend on the control plane."""
-        why = "the agent is stopping" if self._stop.is_set() and not self._replaced else self._network.why_no_traffic()
+        ends_pods = self._stop.is_set() and not self._leave_pods
+        why = "the agent is stopping" if ends_pods else self._network.why_no_traffic()
         why = why or self._disk.trouble
         return web.Response(status=503 if why else 200, text=f"{why or 'ok'}\n")
 

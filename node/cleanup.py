@@ -25,10 +25,12 @@ from node.storage.device_volumes import release_devices
 __all__ = ["remove_pods"]
 
 _START_S: Final = 60.0
+#: The time between SIGTERM and SIGKILL, as at a shutdown with the default ``--shutdown-grace``.
+_GRACE_S: Final = 10.0
 
 
 async def remove_pods(runtime: Runtime, layout: Layout) -> None:
-    """Kill and remove the pods that have a directory in ``layout``. Other pods of the runtime are left alone.
+    """Stop and remove the pods that have a directory in ``layout``. Other pods of the runtime are left alone.
 
     Raises:
         ConfigError: the container runtime does not answer.
@@ -40,9 +42,10 @@ async def remove_pods(runtime: Runtime, layout: Layout) -> None:
                 await runtime.start()
         except TimeoutError as error:
             raise ConfigError("the container runtime does not answer; start it, and try again") from error
-        for uid in layout.pod_uids():
-            for container in [one for one in runtime.list_containers() if one.pod_uid == uid]:
-                await runtime.stop_container(container.id, 0)
+        uids = layout.pod_uids()
+        containers = [one for one in runtime.list_containers() if one.pod_uid in uids]
+        await asyncio.gather(*(runtime.stop_container(one.id, _GRACE_S) for one in containers))
+        for uid in uids:
             await release_devices(layout, uid)
             await runtime.remove_pod_sandbox(uid)
     finally:

@@ -110,7 +110,7 @@ class AgentConfig:
     labels: dict[str, str] = field(default_factory=dict)
     capacity: dict[str, str] = field(default_factory=dict)
     taints: tuple[TaintConfig, ...] = ()
-    leave_pods: bool = False
+    leave_pods: bool = True
     proxy: bool = True
     proxy_mode: str = PROXY_MODES[0]
     api_listen: str = ""

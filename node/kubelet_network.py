@@ -187,7 +187,8 @@ async def _serve(
     clock, rand = SystemClock(), SystemRand()
     tls = Reloader(files, clock=clock) if files is not None else None
     stopped, replaced = asyncio.Event(), asyncio.Event()
-    on_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGUSR1: replaced.set}, limit_s=STOP_S)
+    stops = dict.fromkeys((signal.SIGTERM, signal.SIGINT, signal.SIGPWR), stopped.set)
+    on_signals({**stops, signal.SIGUSR1: replaced.set}, limit_s=STOP_S)
     machine = MachineNetwork(settings.state_dir / STATE_FOLDER, cni_folder=cni_folder)
     machine.enable_forwarding()  # kubeadm checks this before the Node exists
     manager = f"node/{settings.name}"

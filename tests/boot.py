@@ -1,4 +1,4 @@
-"""``python -m tests.boot``: tests `qd server --install` under a systemd of its own (root, systemd, iproute2, procps).
+"""``python -m tests.boot``: tests `qd server --install` under a systemd of its own (root, curl, iproute2, procps).
 
 That systemd is the first process in its own namespaces. Its files are in memory, except for programs, which it can only
 read. Its network has no connection to others. The test therefore changes nothing on this machine. It prints a line for
@@ -169,8 +169,8 @@ def play(computer: Computer) -> None:
         return [line for line in computer.run("ps", "-eo", "pid=,args=") if "-ISc import asyncio" in line]
 
     def ours() -> list[str]:
-        """The processes of the machine, except those of pods."""
-        marks = "controlplane", " node ", "qd-keeper", "-ISc import socket"  # the last one holds the DNS socket
+        """The processes of the replica and the agent."""
+        marks = "-m controlplane --name", "-m node --name"
         return [line for line in computer.run("ps", "-eo", "args=") if any(mark in line for mark in marks)]
 
     def kill(name: str) -> None:
@@ -178,6 +178,10 @@ def play(computer: Computer) -> None:
         found = re.search(r'"pid": (\d+)', record)
         assert found, record
         computer.run("kill", "-9", found[1])
+
+    def is_serving() -> bool:
+        """Whether the agent has a session. The status of the pods may be older than the agent."""
+        return computer.run("curl", "-s", "http://10.0.0.1:7414/readyz") == ["ok"] and six_are_ready()
 
     def six_are_ready() -> bool:
         return computer.run("qd", "status")[-1] == "pods: 6 Running; 6 ready"
@@ -199,35 +203,47 @@ def play(computer: Computer) -> None:
     wait_until(six_are_ready, _PATIENCE_S)
     assert pods() == before
     tell("the replica twice, the agent and the command were killed; pods ran on")
-    computer.run("systemctl", "reload", "quarterdeck")
-    time.sleep(3)
-    wait_until(six_are_ready, _PATIENCE_S)
+    for verb in ("reload", "restart"):
+        computer.run("systemctl", verb, "quarterdeck")
+        time.sleep(3)
+        wait_until(is_serving, _PATIENCE_S)
+        assert pods() == before
+        tell(f"systemctl {verb}; pods ran on")
+    computer.run("qd", "server", "--replica-arg=--encryption-provider-config=/missing")
+    assert is_serving()
+    assert computer.run("grep", "-c", "missing", "/var/lib/quarterdeck/machine.json") == ["0"]
     assert pods() == before
-    tell("reloaded; pods ran on")
+    tell("the replica refused a setting; the machine serves with the old ones")
     computer.run("systemctl", "reboot")
     wait_until(lambda: not computer.is_on(), _PATIENCE_S)
     computer.switch_on()
+    assert computer.run("grep", "-c", "is stopping its pods", "/var/lib/quarterdeck/log/agent.log") == ["1"]
     wait_until(six_are_ready, _PATIENCE_S)
     tell("rebooted; pods are ready")
     computer.cut_power()
     computer.switch_on()
     wait_until(six_are_ready, _PATIENCE_S)
     tell("the power was cut; pods are ready")
+    wait_until(lambda: is_serving() and len(pods()) == len(before), _PATIENCE_S)
+    before = pods()
     computer.run("systemctl", "stop", "quarterdeck")
-    assert not pods()
-    assert not ours()
-    tell("stopped; nothing is left")
+    assert (pods(), ours()) == (before, [])
+    tell("stopped; only the pods are left")
     computer.run("sed", "-i", "/^ExecStopPost=/d", UNIT)  # an earlier release wrote the unit without this line
     computer.run("systemctl", "daemon-reload")
     computer.run("systemctl", "start", "quarterdeck")
-    wait_until(six_are_ready, _PATIENCE_S)
+    wait_until(is_serving, _PATIENCE_S)
     computer.run("qd", "upgrade")
-    assert computer.run("grep", "-c", "^ExecStopPost=", UNIT) == ["1"]
+    assert computer.run("grep", "-c", "^ExecStopPost=", UNIT) == ["2"]
     tell("upgraded; the unit is that of this release")
     kill("command")
     computer.run("systemctl", "stop", "quarterdeck")
-    wait_until(lambda: not pods() and not ours(), _PATIENCE_S)
-    tell("the command was killed and the service stopped; nothing is left")
+    wait_until(lambda: not ours(), _PATIENCE_S)
+    assert pods() == before
+    tell("the command was killed and the service stopped; only the pods are left")
+    computer.run("qd", "uninstall", "--yes")
+    assert not pods()
+    tell("uninstalled; no pod is left")
 
 
 if __name__ == "__main__":

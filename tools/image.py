@@ -43,6 +43,7 @@ _CONFIG: Final = {
     # tini passes signals on, and collects the ended processes of pods.
     "Entrypoint": ["tini", "--", "qd"],
     "Cmd": ["server"],
+    "StopSignal": "SIGPWR",  # no pod outlives the container, so they must end in order
     "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "LANG=C.UTF-8", f"SSL_CERT_FILE=/{_CERTIFICATES}"],
     "Volumes": {f"/{_DATA}": {}},
     "Labels": {"org.opencontainers.image.title": "quarterdeck", "org.opencontainers.image.version": VERSION},

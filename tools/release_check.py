@@ -31,6 +31,7 @@ import psutil
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.tables import table
+from controlplane.local.procfs import catches
 from tools.release_record import RECORD, Attempt, Outcome, ReleaseRecord
 from tools.release_steps import (
     ALIASES,
@@ -253,12 +254,14 @@ def _ending_leftovers() -> Iterator[None]:
         with patch.dict(os.environ, {_MARK: mark}):
             yield
     finally:
-        for number in (signal.SIGTERM, signal.SIGKILL):  # after SIGTERM, agents end their pods, which have no mark
+        for number in (signal.SIGTERM, signal.SIGKILL):
             left = []
             for process in psutil.process_iter():
                 with suppress(psutil.Error):  # the process has ended, or belongs to another user
                     if process.environ().get(_MARK) == mark:
-                        process.send_signal(number)
+                        # After SIGPWR, agents end their pods, which have no mark.
+                        is_agent = number == signal.SIGTERM and catches(process.pid, signal.SIGPWR)
+                        process.send_signal(signal.SIGPWR if is_agent else number)
                         left.append(process)
             psutil.wait_procs(left, _GRACE_S)
 

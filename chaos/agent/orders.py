@@ -160,7 +160,7 @@ class Orders:
                 _signal(pid, signal.SIGKILL)
                 await self._until_gone(process)
             case "stop":
-                _signal(pid, signal.SIGTERM)
+                _signal(pid, signal.SIGPWR if process.kind == "node" else signal.SIGTERM)
                 if not await self._until_gone(process):
                     _signal(pid, signal.SIGKILL)
                     return 1

@@ -336,8 +336,8 @@ class Machines:
         process.kill()
         process.wait()
 
-    def stop(self, name: str, signum: signal.Signals = signal.SIGINT) -> int:
-        """Stop the command with Ctrl-C or another signal, and return its exit code."""
+    def stop(self, name: str, signum: signal.Signals = signal.SIGPWR) -> int:
+        """Stop the command with its pods as at a shutdown, or send it another signal. Return its exit code."""
         self._running[name].send_signal(signum)
         return self._wait_exit(name)
 

@@ -3,7 +3,6 @@ machines of an experiment with the setting ``machines``."""
 
 from __future__ import annotations
 
-import signal
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -105,15 +104,15 @@ class Shutdown(_MachineAway):
     """A machine is shut down cleanly."""
 
     name = "shutdown"
-    doc = "SIGTERM to a machine's `qd server`, and power off when it has ended; healing boots the machine"
+    doc = "a machine's `qd server` ends its pods and stops (SIGPWR), then the power goes off; healing boots the machine"
     says = "shut down {}"
 
     def _take_away(self, machines: Machines, injection: Injection) -> None:
         for name in injection.victims:
-            code = machines.stop(name, signal.SIGTERM)
+            code = machines.stop(name)
             machines.pull_plug(name)
             if code:
-                raise DeviationError(f"`qd server` on {name} exited with {code} after SIGTERM")
+                raise DeviationError(f"`qd server` on {name} exited with {code} at the shutdown")
 
 
 class LinkDown(_MachineAway):

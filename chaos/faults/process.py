@@ -68,10 +68,10 @@ class Kill(Fault):
 
 
 class Terminate(Fault):
-    """Stop the targets with SIGTERM."""
+    """Stop the targets as at a shutdown: a replica with SIGTERM, and an agent with SIGPWR."""
 
     name = "stop"
-    doc = "SIGTERM of a control-plane replica (hands over leadership) or an agent (stops its pods); down until healed"
+    doc = "clean stop of a control-plane replica (hands over leadership) or an agent (ends its pods); down until healed"
     target = "leader"
     params: Mapping[str, str] = {}
 
@@ -80,7 +80,7 @@ class Terminate(Fault):
         _no_pods(self.name, targets)
         nodes = tuple(name for name in targets if name in cluster.seen.nodes)
         return _injection(
-            self.name, cluster, targets, f"SIGTERM to {_names(cluster, targets)}", starts=True, excused=nodes
+            self.name, cluster, targets, f"clean stop of {_names(cluster, targets)}", starts=True, excused=nodes
         )
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:

@@ -9,16 +9,18 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import subprocess
 import sys
 from typing import Final
 
-__all__ = ["FULL_SYNC", "exit_unless_linux", "is_linux", "linux_refusal", "sync_to_disk"]
+__all__ = ["FULL_SYNC", "exit_unless_linux", "is_linux", "is_shutting_down", "linux_refusal", "sync_to_disk"]
 
 #: On macOS, fsync leaves data in the cache of the drive, and only this command of fcntl flushes it. Elsewhere None.
 FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 #: The errors of a file system without that command, such as a network share.
 _UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 _EXIT_USAGE: Final = 2
+_SYSTEMD_S: Final = 2.0
 
 
 def is_linux() -> bool:
@@ -38,6 +40,18 @@ def exit_unless_linux(program: str) -> None:
     if (refusal := linux_refusal(program)) is not None:
         sys.stderr.write(f"error: {refusal}\n")
         sys.exit(_EXIT_USAGE)
+
+
+def is_shutting_down() -> bool:
+    """Whether systemd is shutting down this machine."""
+    if not os.path.isdir("/run/systemd/system"):  # sd_booted(3)
+        return False
+    command = ["systemctl", "is-system-running"]
+    try:
+        state = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_SYSTEMD_S).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return state.strip() == "stopping"
 
 
 def sync_to_disk(descriptor: int) -> None:

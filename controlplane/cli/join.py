@@ -35,6 +35,7 @@ from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.discovery import locate, save_moved
 from controlplane.machine.etcd_access import etcd_of
+from controlplane.machine.flags import merge_flags
 from controlplane.machine.newcomer import (
     JoinError,
     JoinIntent,
@@ -111,7 +112,7 @@ async def join(
     if provider_id:
         if kubelet or only is False:
             raise ConfigError("--provider-id is for an agent, and a machine with --no-node or --kubelet has none")
-        words["node_args"] = _with_provider_id(provider_id, words.get("node_args"), folder)
+        words["node_args"] = _with_provider_id(provider_id, words.get("node_args", ()))
     if installs:
         check_unit(folder)
     shown = _token_of(token, token_file)
@@ -141,9 +142,10 @@ async def join(
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:
-            machine = await continue_as(machine.changed(words), folder, where, shown)
+            before = machine
+            machine = await continue_as(before.changed(words), folder, where, shown)
             err.print(f"this machine is already {machine.name} of a cluster, and continues as such; its data: {folder}")
-            machine.save(folder)
+            running.change_settings(before, machine)
             if not installs:
                 await run(running, machine, greet)
         elif where is None or shown is None:
@@ -252,11 +254,8 @@ def survives(replicas: int) -> str:
     return text
 
 
-def _with_provider_id(provider_id: str, given: Sequence[str] | None, folder: Path) -> tuple[str, ...]:
-    """Return the agent's given or saved arguments with the provider id. Raises ConfigError."""
+def _with_provider_id(provider_id: str, given: Sequence[str]) -> tuple[str, ...]:
+    """Return the agent's arguments with the provider id. Raises ConfigError."""
     if why := check_provider_id(provider_id):
         raise ConfigError(f"--provider-id {provider_id[:80]!r}: {why}")
-    if given is None:
-        saved = MachineSettings.load(folder)
-        given = saved.node_args if saved is not None else ()
-    return (*(one for one in given if not one.startswith("--provider-id=")), f"--provider-id={provider_id}")
+    return merge_flags(given, [f"--provider-id={provider_id}"])

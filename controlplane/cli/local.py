@@ -286,11 +286,13 @@ async def _check_start(cluster: LocalCluster, name: str) -> None:
 
 @local.command()
 @click.argument("name", metavar="PROCESS")
+@click.option("--with-pods", is_flag=True, help="A node: end its pods first, as when a machine shuts down.")
 @click.pass_context
 @coroutine
-async def stop(context: click.Context, name: str) -> None:
-    """Stop one control-plane replica or agent in good order (an agent stops its pods)."""
-    killed = settings_of(context).local().stop(name)
+async def stop(context: click.Context, name: str, with_pods: bool) -> None:
+    """Stop one control-plane replica or agent in good order. An agent's pods run on unless --with-pods."""
+    cluster = settings_of(context).local()
+    killed = cluster.stop(name) if with_pods else cluster.terminate(name)
     err.print(f"{name} had to be killed" if killed else f"{name} stopped")
 
 

@@ -18,7 +18,7 @@ import click
 
 from controlplane.base.atomic_files import write_private
 from controlplane.base.cancellation import keep_cancellation
-from controlplane.base.clock import SystemClock
+from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import setup_logging
@@ -28,14 +28,16 @@ from controlplane.cli.global_options import is_typed
 from controlplane.cli.restore_choices import choice_options
 from controlplane.cli.server_restore import restore_cluster
 from controlplane.cli.snapshot.source import Source
-from controlplane.cli.store_options import CREDENTIALS, access_of, etcd_options
+from controlplane.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
 from controlplane.doctor.checkup import warn_about_machine
 from controlplane.local.cluster import LocalCluster
-from controlplane.machine import life
+from controlplane.local.processes import ProcessError
+from controlplane.machine import life, trial
 from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, backup_flags
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
 from controlplane.machine.etcd_access import choose_store, etcd_of
+from controlplane.machine.flags import merge_flags, remove_flags
 from controlplane.machine.founding import choose_settings, found
 from controlplane.machine.own_certificates import expulsion_of, refuse_duplicate
 from controlplane.machine.programs import is_serving
@@ -43,7 +45,15 @@ from controlplane.machine.reconfigure import reconfigure
 from controlplane.machine.removed import is_removed, return_advice
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
-from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError, is_running
+from controlplane.machine.running import (
+    MAKE_ROOM,
+    SHUT_DOWN,
+    SIGNALS,
+    MachineProcesses,
+    MachineRemovedError,
+    begin_anew,
+    is_running,
+)
 from controlplane.machine.settings import (
     PORT,
     MachineSettings,
@@ -59,10 +69,10 @@ from controlplane.machine.unit import (
     EXIT_REMOVED,
     check_mounted,
     check_unit,
-    exempt_from_restarts,
     install,
     is_installed,
     is_the_service,
+    remove_exemption,
     speaks_to_journal,
 )
 from controlplane.server.moving.saved import save_access
@@ -92,10 +102,12 @@ T = TypeVar("T")
 _KEYS: Final[dict[str, type]] = {
     "name": str, "address": str, "port": int, "data-dir": str, "node": bool, "leave-pods": bool, "cluster-cidr": str,
     "service-cidr": str, "proxy-mode": str, "accept-tokens": bool, "replica-arg": tuple, "node-arg": tuple,
-    "private-metrics": bool, "strict-pods": bool, "store": str, **dict.fromkeys(CREDENTIALS, str),
+    "remove-replica-arg": tuple, "remove-node-arg": tuple, "private-metrics": bool, "strict-pods": bool, "store": str,
+    **dict.fromkeys(CREDENTIALS, str),
 }  # fmt: skip
 #: A digest of the options with which the machine was restored.
 _ORIGIN_FILE: Final = "restored-from"
+_POLL_S: Final = 0.25
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
@@ -110,11 +122,15 @@ def machine_options(function: F) -> F:
             click.option("--port", type=int, help=f"First of six consecutive ports. Default: {PORT}."),
             click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False),
                          help="Data directory. Default for root: /var/lib/quarterdeck."),
-            click.option("--leave-pods/--stop-pods", default=None, help="Keep the pods running when this command "
-                                                                        "ends."),
+            click.option("--leave-pods/--stop-pods", default=None, help="Whether the pods keep running when this "
+                                                                        "command ends. Default: yes."),
             click.option("--replica-arg", multiple=True, metavar="FLAG=VALUE",
-                         help="Option for the control-plane replica; repeatable."),
-            click.option("--node-arg", multiple=True, metavar="FLAG=VALUE", help="Option for the agent; repeatable."),
+                         help="Set a flag of the control-plane replica, and keep the others; repeatable."),
+            click.option("--node-arg", multiple=True, metavar="FLAG=VALUE", help="The same for the agent."),
+            click.option("--remove-replica-arg", multiple=True, metavar="FLAG",
+                         help="Remove a saved flag of the control-plane replica; repeatable."),
+            click.option("--remove-node-arg", multiple=True, metavar="FLAG",
+                         help="The same for the agent. --label=KEY and --taint=KEY remove only that one."),
             click.option("--install", "installs", is_flag=True, help="Install and start a systemd service."),
         )
     ):  # fmt: skip
@@ -126,11 +142,15 @@ def read_machine_settings(config: Path | None, options: dict[str, Any]) -> tuple
     """Return the machine's folder, and its settings from the configuration file and the command line. Raises
     ConfigError."""
     words = read_file(config, _KEYS, err.print) if config is not None else {}
-    words |= {key: value for key, value in options.items() if value is not None and value != ()}
+    typed = {key: value for key, value in options.items() if value is not None and value != ()}
+    for key in ("replica_arg", "node_arg"):
+        removed = typed.pop(f"remove_{key}", ())
+        if flags := merge_flags(remove_flags(merge_flags((), words.pop(key, ())), removed), typed.pop(key, ())):
+            words[f"{key}s"] = flags
+        if names := (*words.pop(f"remove_{key}", ()), *removed):
+            words[f"remove_{key}s"] = names
+    words |= typed
     folder = _data_folder(words.pop("data_dir", None)).absolute()
-    for flag in ("replica_arg", "node_arg"):
-        if flag in words:
-            words[f"{flag}s"] = words.pop(flag)
     return folder, words
 
 
@@ -170,17 +190,38 @@ def log_what_matters() -> None:
 
 
 async def run(running: MachineProcesses, machine: MachineSettings, serving: life.Serving) -> None:
-    """Run the machine until SIGINT or SIGTERM. At the signal MAKE_ROOM, which `qd upgrade` sends, restart as the
+    """Run the machine until a signal stops it. At the signal MAKE_ROOM, which `qd upgrade` sends, restart as the
     program that is installed then."""
-    exempt_from_restarts(running.folder, err.print)  # an earlier release may have installed the service
+
+    def stopping(signum: int) -> None:
+        running.ends_pods |= signum == SHUT_DOWN
+        running.announce_stop()
+
+    remove_exemption(running.folder, err.print)
+    work = run_until_first(life.live(running, machine, serving=serving), _end_trial(running, machine, SystemClock()))
     try:
-        await until_stopped(
-            life.live(running, machine, serving=serving), anew=running.upgrade, on_stop=running.announce_stop
-        )
+        await until_stopped(work, anew=running.upgrade, on_stop=stopping)
     except (MachineRemovedError, DuplicateMachineError) as error:
         running.announce_stop()
         running.stop_all(machine)
         fail(str(error), EXIT_REMOVED)
+    except (ConfigError, ProcessError) as error:
+        if not trial.take_back(running.folder, str(error)):
+            raise
+        if running.has_changed_settings:  # the machine was stopped before this command, and stays so
+            trial.check_refusal(running.folder)
+        err.print(f"continuing with the old settings, because {error}")
+        begin_anew(running.folder)
+
+
+async def _end_trial(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> None:
+    """Accept new settings once the machine serves with them. Then wait until cancelled."""
+    deadline_s = clock.monotonic() + trial.LIMIT_S
+    while trial.is_open(running.folder):
+        if clock.monotonic() > deadline_s or (running.has_started(machine) and await is_serving(machine)):
+            trial.end(running.folder)
+        await clock.sleep(_POLL_S)
+    await asyncio.Event().wait()
 
 
 async def update_running(
@@ -227,10 +268,13 @@ async def end_if_duplicate(folder: Path) -> None:
 
 
 async def until_stopped(
-    work: Coroutine[Any, Any, T], *, anew: Callable[[], None] | None = None, on_stop: Callable[[], None] = lambda: None
+    work: Coroutine[Any, Any, T],
+    *,
+    anew: Callable[[], None] | None = None,
+    on_stop: Callable[[int], None] = lambda _: None,
 ) -> T | None:
-    """Run a coroutine and return its result. Return None if SIGINT or SIGTERM cancelled it. ``anew`` is called at the
-    signal MAKE_ROOM."""
+    """Run a coroutine and return its result. Return None if SIGINT, SIGTERM or SHUT_DOWN cancelled it; ``on_stop`` gets
+    that signal. ``anew`` is called at the signal MAKE_ROOM."""
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
 
@@ -238,12 +282,12 @@ async def until_stopped(
         if anew is not None and not task.done() and not task.cancelling():  # do not restart while stopping
             anew()
 
-    def stop() -> None:
-        on_stop()
+    def stop(signum: int) -> None:
+        on_stop(signum)
         task.cancel()
 
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, stop)
+    for signum in (signal.SIGTERM, signal.SIGINT, SHUT_DOWN):
+        loop.add_signal_handler(signum, stop, signum)
     loop.add_signal_handler(MAKE_ROOM, loop.call_soon, make_room)  # delayed, so that a simultaneous stop comes first
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)  # `begin_anew` has blocked these signals
     await asyncio.wait({task})
@@ -306,7 +350,8 @@ async def server(
 ) -> None:
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
 
-    The command prints how other machines join. Ctrl-C stops the pods, the agent and the control-plane replica.
+    The command prints how other machines join. Ctrl-C and SIGTERM stop the agent and the control-plane replica, and
+    leave the pods running. SIGPWR, or a shutdown of the machine, first ends the pods.
 
     The command can be repeated while the machine runs: changed options then apply without ending its pods.
     """
@@ -330,9 +375,9 @@ async def server(
         check_mounted(folder)
     elif source is not None:
         _check_restored(folder, machine, origin)
-    is_new_access = machine is not None and machine.replica and any(take_store_options(options).values())
+    is_new_access = machine is not None and machine.replica and set(take_store_options(options).values()) != {None}
     if await update_running(folder, words, installs=installs):
-        if is_new_access and access_of(store) != etcd_of(folder):
+        if is_new_access and changed_access(etcd_of(folder), store) != etcd_of(folder):
             err.print("warning: --store is ignored while the machine runs: stop it first, or use `qd store move`")
         return
     warn_about_machine(folder, words, err.print)
@@ -347,7 +392,7 @@ async def server(
             # A configuration file counts only at the first start, or it would undo `qd store move`.
             if is_new_access:
                 _change_access(folder, store)
-            machine.save(folder)
+            running.change_settings(before, machine)
         elif source is not None:
             await choose_store(folder, None, is_new_cluster=True)
             chosen = Source(source, to_time=to_time, key_file=key_file, cluster=old_cluster)
@@ -391,7 +436,7 @@ def _change_access(folder: Path, store: dict[str, Any]) -> None:
     """The options of the first start may stay in a script after a move, so they must not prevent a start."""
     if (etcd_of(folder) is None) != (store.get("store") == "embedded"):
         err.print("warning: --store is ignored, because the cluster uses the other store; see `qd store move --help`")
-    elif (access := access_of(store)) is not None:
+    elif (access := changed_access(etcd_of(folder), store)) is not None:
         save_access(folder / "replica", access)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.external.config import PASSWORD_VARIABLE, StoreConfig, read_password
+from controlplane.external.config import PASSWORD_VARIABLE, SCHEME, StoreConfig, read_password
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -44,3 +44,21 @@ def access_of(options: Mapping[str, Any]) -> EtcdAccess | None:
     )
     store.tls_context()
     return store.access()
+
+
+def changed_access(saved: EtcdAccess | None, options: Mapping[str, Any]) -> EtcdAccess | None:
+    """Like :func:`access_of`, but keep the saved values that the options omit. An empty option removes its value."""
+    if saved is None:
+        return access_of(options)
+    access = access_of({"store": SCHEME + ",".join(saved.endpoints), **options})
+    if access is None:
+        return None
+    if "store_ca" not in options:
+        access.ca = saved.ca
+    if "store_cert" not in options and access.ca:
+        access.cert = saved.cert
+        access.key = saved.key
+    if "store_user" not in options:
+        access.user = saved.user
+        access.password = saved.password
+    return access

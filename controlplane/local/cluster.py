@@ -466,7 +466,13 @@ class LocalCluster:
     # -- stopping ------------------------------------------------------------------------------------------------
 
     def stop(self, name: str) -> bool:
-        """Stop one process gracefully. Return True if it had to be killed."""
+        """Stop one process gracefully, an agent with its pods. Return True if it had to be killed."""
+        self._check_name(name)
+        signum = signal.SIGPWR if any(node.name == name for node in self.spec.nodes) else signal.SIGTERM
+        return bool(self.processes.stop([name], timeout_s=_AGENT_STOP_TIMEOUT_S, signum=signum))
+
+    def terminate(self, name: str) -> bool:
+        """Like :meth:`stop`, but the pods of an agent keep running."""
         self._check_name(name)
         return bool(self.processes.stop([name], timeout_s=_AGENT_STOP_TIMEOUT_S))
 
@@ -504,7 +510,7 @@ class LocalCluster:
         self.processes.stop([PROMETHEUS])
         nodes = [node.name for node in self.spec.nodes]
         replicas = [replica.name for replica in self.spec.replicas]
-        killed = self.processes.stop(nodes, timeout_s=_AGENT_STOP_TIMEOUT_S)
+        killed = self.processes.stop(nodes, timeout_s=_AGENT_STOP_TIMEOUT_S, signum=signal.SIGPWR)
         for node in nodes:
             pods.kill_all(self.node_dir(node))
         killed += self.processes.stop(replicas, timeout_s=STOP_S)
@@ -512,6 +518,7 @@ class LocalCluster:
         if self.spec.has_images:
             self._remove_containers()
         killed += self.processes.stop(self.spec.fixtures)
+        pods.kill_helpers(self.root)
         if self.spec.hosts == "netns" and hosts_missing() is None and self.hosts.mine():
             self.hosts.remove()
         return killed

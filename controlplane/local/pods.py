@@ -1,4 +1,4 @@
-"""Finds and kills the pods of a local node, for tests in which a machine fails.
+"""Finds and kills the pods of a node, and the helper processes of its agent.
 
 It reads only the records that the agent keeps on disk, in the format that ``node.runtime.record`` documents (version 1:
 ``pods/UID/.agent/containers/ID.json`` with ``name``, ``pid``, ``pgid``, ``start_ticks``, ``boot_id``,
@@ -12,11 +12,19 @@ import json
 import os
 import signal
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
+from typing import Final
 
 from controlplane.local.procfs import boot_id, stat_of
 
-__all__ = ["containers", "kill", "kill_all", "running"]
+__all__ = ["containers", "kill", "kill_all", "kill_helpers", "running"]
+
+_HELPERS: Final = frozenset(
+    {("-m", "controlplane.manager"), ("-m", "node.ingress"), ("-m", "node.edge"), ("qd-holder", "dns")}
+)
+_HELPERS_S: Final = 5.0
 
 
 def running(node_dir: Path, boot: str = "") -> dict[str, list[int]]:
@@ -60,6 +68,22 @@ def kill_all(node_dir: Path) -> int:
     found = running(node_dir)
     kill(found)
     return len(found)
+
+
+def kill_helpers(folder: Path) -> None:
+    """Kill the children of the replicas and agents that ran in this folder. Those may take some seconds to notice the
+    end of their parent, or serve until the next agent does."""
+    import psutil  # a slow import that most commands do not need
+
+    helpers = [
+        one
+        for one in psutil.process_iter(["cwd", "cmdline"])
+        if one.info["cwd"] == str(folder.resolve()) and not _HELPERS.isdisjoint(pairwise(one.info["cmdline"] or ()))
+    ]
+    for one in helpers:
+        with suppress(psutil.NoSuchProcess):
+            one.kill()
+    psutil.wait_procs(helpers, timeout=_HELPERS_S)
 
 
 def kill(found: Mapping[str, Iterable[int]]) -> None:

@@ -11,6 +11,7 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
   ``address_watch``, ``agent_restart``, ``movable``.
 - Certificates and tokens: ``own_certificates``, ``rotation``, ``succession``, ``revoking``, ``kubeadm``; the join
   server's side: ``issuer``, ``requests``.
+- Changing settings: ``flags``, ``trial``.
 - systemd: ``unit``, ``leftovers``.
 - Maintenance runs under ``maintenance_lock`` (``upgrade_lock`` is its predecessor), with the clients in ``admin``:
   ``upgrade`` and ``upgrade_steps``, ``rotation_steps``, ``move_steps``, ``restore_steps``, ``removal``,

@@ -1,40 +1,29 @@
-"""Ends the processes and pods that a stopped replica or agent has left."""
+"""Ends the pods that a stopped agent has left."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
-
-import psutil
 
 from controlplane.base.errors import ConfigError
 from controlplane.local.programs import environment
 from controlplane.machine.settings import MachineSettings, flag_value
 
-__all__ = ["kill_helpers", "remove_pods"]
+__all__ = ["check_runtime", "remove_pods"]
 
-_HELPERS: Final = frozenset(
-    {("-m", "controlplane.manager"), ("-m", "node.ingress"), ("-m", "node.edge"), ("qd-holder", "dns")}
-)
-_HELPERS_S: Final = 5.0
 _CLEANUP_S: Final = 300.0
 
 
-def kill_helpers(folder: Path) -> None:
-    """Kill the children of the replica and the agent, which may take some seconds to notice the end of their parent."""
-    helpers = [
-        one
-        for one in psutil.process_iter(["cwd", "cmdline"])
-        if one.info["cwd"] == str(folder.resolve()) and not _HELPERS.isdisjoint(pairwise(one.info["cmdline"] or ()))
-    ]
-    for one in helpers:
-        with suppress(psutil.NoSuchProcess):
-            one.kill()
-    psutil.wait_procs(helpers, timeout=_HELPERS_S)
+def check_runtime(state: Path, before: MachineSettings, after: MachineSettings) -> None:
+    """Raise ConfigError if the machine has pods that an agent with the new settings would not find."""
+    old, new = (flag_value(one.node_args, "--runtime") or "process" for one in (before, after))
+    if old != new and any(state.glob("pods/*")):
+        raise ConfigError(
+            f"the pods here use --runtime={old}, so nothing was changed. First drain this machine, run `qd server "
+            "--stop-pods`, and stop it. Then repeat this command with --leave-pods"
+        )
 
 
 def remove_pods(state: Path, machine: MachineSettings) -> None:

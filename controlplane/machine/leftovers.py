@@ -3,7 +3,7 @@ controlplane.machine.leftovers FOLDER`` after the command has ended.
 
 After a crash, the replica, the agent and the pods keep running, and systemd starts a new command for them some seconds
 later. If the service is stopped before that, no command is left that could stop them. In that case this program stops
-them.
+them as the command would have. The units of all releases start it by this name.
 """
 
 from __future__ import annotations
@@ -26,9 +26,8 @@ from controlplane.machine.unit import NAME
 __all__ = ["end_if_stopped", "is_left"]
 
 _POLL_S: Final = 0.2
-#: Consecutive checks that must find the service stopped before pods are stopped.
+#: Consecutive checks that must find the service stopped before processes are stopped.
 _STOPPED_LOOKS: Final = 3
-_REPLICA_STOP_S: Final = 20.0
 
 
 def is_left(folder: Path, machine: MachineSettings) -> bool:
@@ -61,10 +60,7 @@ async def end_if_stopped(folder: Path, machine: MachineSettings, state: Callable
         seen = seen + 1 if found in ("inactive", "failed") else 0
         await clock.sleep(_POLL_S)
     with MachineProcesses(folder, say=click.echo) as running:  # holds the machine's lock
-        running.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
-        if not machine.leave_pods:
-            pods.kill_all(folder / "node")  # including pods of an agent that has crashed
-        running.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S + machine.replica_grace_s)
+        running.stop(machine)
     return True
 
 
@@ -80,9 +76,7 @@ def main() -> None:
     if machine is None or not is_left(folder, machine):
         return
     if asyncio.run(end_if_stopped(folder, machine, _state, SystemClock())):
-        click.echo(
-            f"{NAME} was stopped after its command had ended, so the replica, the agent and the pods were stopped now"
-        )
+        click.echo(f"{NAME} was stopped after its command had ended, so the replica and the agent were stopped now")
 
 
 if __name__ == "__main__":

@@ -13,10 +13,12 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.client import UnavailableError
 from controlplane.diagnosis.maintenance import MaintenanceKind
+from controlplane.machine import trial
 from controlplane.machine.admin import ClusterAdmin
+from controlplane.machine.cleanup import check_runtime
 from controlplane.machine.maintenance_lock import MaintenanceError
 from controlplane.machine.programs import build_at, command_of, is_installed_build, is_serving, try_programs
-from controlplane.machine.running import AGENT, COMMAND, MAKE_ROOM, REPLICA, check_ports, processes_of
+from controlplane.machine.running import COMMAND, MAKE_ROOM, check_ports, processes_of
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.transport.tls import Reloader
 
@@ -29,13 +31,14 @@ _POLL_S: Final = 0.25
 async def reconfigure(
     folder: Path, before: MachineSettings, after: MachineSettings, say: Callable[[str], None], clock: Clock
 ) -> None:
-    """Restart a machine with other settings. If it ends with them, save the old ones again.
+    """Restart a machine with other settings. If it does not start with them, it continues with the old ones.
 
     Raises:
         ConfigError, MaintenanceError, ApiError
     """
     if before.node and not after.node:
         raise ConfigError("--no-node ends all pods here: first drain this machine, and stop it")
+    check_runtime(folder / "node", before, after)
     if before.entrance != after.entrance:
         check_ports(after)
     if (build := await build_at(before.http if before.replica else before.agent_http)) and not is_installed_build(
@@ -64,19 +67,16 @@ async def reconfigure(
 
 
 async def _restart(folder: Path, before: MachineSettings, after: MachineSettings, clock: Clock) -> None:
-    processes, deadline_s = processes_of(folder), clock.monotonic() + _RESTART_S
-    old = {name: processes.pid(name) for name in [REPLICA] * after.replica + [AGENT] * after.node}
-    command = command_of(folder)
-    after.save(folder)
+    command, deadline_s = command_of(folder), clock.monotonic() + _RESTART_S
+    trial.begin(folder, before, after)
     os.kill(command, MAKE_ROOM)
-    while any(processes.pid(name) in (pid, None) for name, pid in old.items()) or not await is_serving(after):
-        if processes.pid(COMMAND) != command:
-            before.save(folder)
-            logs = "\n".join(processes.log_tail(name, 3) for name in old)
-            raise MaintenanceError(
-                f"{after.name} does not start with the new settings, so the old ones are saved again. Unless systemd "
-                f"restarts the machine, run `qd server`. The last lines of its logs:\n{logs}"
-            )
+    while trial.is_open(folder) or not await is_serving(before if trial.is_refused(folder) else after):
+        if processes_of(folder).pid(COMMAND) != command:
+            trial.take_back(folder, "`qd server` has ended. Unless systemd restarts it, run it again")
+            break
         if clock.monotonic() > deadline_s:
-            raise MaintenanceError(f"{after.name} has the new settings, but does not serve yet: see `qd status`")
+            break
         await clock.sleep(_POLL_S)
+    trial.check_refusal(folder)
+    if not await is_serving(after):
+        raise MaintenanceError(f"{after.name} has the new settings, but does not serve yet: see `qd status`")

@@ -1,9 +1,10 @@
 """Starts, watches and stops the two processes of a machine: the replica and the agent.
 
-Each process has its own session, so Ctrl-C reaches only this program. It then stops the agent with its pods first, and
-the replica after it. A process that ends by itself is restarted. But if it ends soon after its first start, before it
-has served, a restart would not help. Then this program ends, with an error that says why. Later failures do not end
-this program, because that would also stop the pods.
+Each process has its own session, so Ctrl-C reaches only this program. It then stops the agent first, and the replica
+after it. The pods keep running for the next agent, unless the machine shuts down or its settings say otherwise.
+
+A process that ends by itself is restarted. But if it ends soon after its first start, before it has served, a restart
+would not help. Then this program ends, with an error that says why. Later failures do not end this program.
 
 If this program is killed, the processes keep running, and the next start replaces them. It replaces the replica first.
 Once the new replica serves, it replaces the agent, and the new agent adopts the pods. An upgrade works in the same way
@@ -19,7 +20,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, Self
@@ -34,18 +35,20 @@ from controlplane.base.listener import bind_http
 from controlplane.base.log_files import rotate
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
+from controlplane.base.system import is_shutting_down
 from controlplane.local.cluster import EVERY_NAME
+from controlplane.local.pods import kill_helpers
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import catches
 from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
+from controlplane.machine import trial
 from controlplane.machine.agent_restart import announce_restart
 from controlplane.machine.backups import backup_flags
-from controlplane.machine.cleanup import kill_helpers, remove_pods
+from controlplane.machine.cleanup import check_runtime, remove_pods
 from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed, return_advice
 from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
-from controlplane.machine.unit import is_shutting_down
 from controlplane.network.serving import ServingReport, report_path
 from controlplane.recovery import quarantine
 from controlplane.server.moving.saved import load_store
@@ -56,6 +59,7 @@ __all__ = [
     "COMMAND",
     "MAKE_ROOM",
     "REPLICA",
+    "SHUT_DOWN",
     "SIGNALS",
     "MachineProcesses",
     "MachineRemovedError",
@@ -78,8 +82,10 @@ COMMAND: Final = "command"
 #: Sent to this program, the signal means: restart as the release that is installed now. Sent to an agent, it means:
 #: end, and leave the pods to the next agent.
 MAKE_ROOM: Final = signal.SIGUSR1
+#: Sent to this program or to an agent, the signal means: end the pods in order, and stop.
+SHUT_DOWN: Final = signal.SIGPWR
 #: All signals that this program handles.
-SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, MAKE_ROOM)
+SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, MAKE_ROOM, SHUT_DOWN)
 _LOOK_S: Final = 0.5
 #: A process that ends within this time after its first start is not restarted. Later, the time between two starts is at
 #: least this long.
@@ -111,7 +117,7 @@ def replica_argv(
         "--initial-cluster", members,
         *(["--initial-cluster-state", "existing", "--join", ",".join(machine.endpoints)] if machine.endpoints else []),
         "--cluster-token", machine.cluster_token, *backup_flags(machine, folder),
-        *(machine.cluster_flags or ("--cluster-cidr", machine.cluster_cidr, "--service-cidr", machine.service_cidr)),
+        "--cluster-cidr", machine.cluster_cidr, "--service-cidr", machine.service_cidr, *machine.cluster_flags,
         *(["--non-voting"] if machine.non_voting else []),
         *machine.cluster.replica_flags(), *_tls(tls), *machine.replica_args,
     ]  # fmt: skip
@@ -129,9 +135,7 @@ def agent_argv(machine: MachineSettings, folder: Path, tls: TlsFiles) -> list[st
     return [
         sys.executable, "-m", "node", "--name", machine.name, "--endpoints", ",".join(machine.replicas),
         "--state-dir", str(folder / "node"), "--listen", machine.agent, "--metrics-listen", machine.agent_http,
-        *network_flags(machine),
-        *(["--leave-pods"] if machine.leave_pods else []), *machine.cluster.agent_flags(), *_tls(tls),
-        *machine.node_args,
+        *network_flags(machine), *machine.cluster.agent_flags(), *_tls(tls), *machine.node_args,
     ]  # fmt: skip
 
 
@@ -145,8 +149,12 @@ def processes_of(folder: Path) -> Processes:
 
 
 def stop_command(folder: Path, machine: MachineSettings) -> None:
-    """Stop the `qd server` or `qd join` that runs a machine."""
-    processes_of(folder).stop([COMMAND], timeout_s=machine.agent_stop_s + machine.replica_grace_s + _COMMAND_S)
+    """Stop the `qd server` or `qd join` that runs a machine, and let it end the pods."""
+    processes = processes_of(folder)
+    pid = processes.pid(COMMAND)
+    # 0.9.0 ends its pods at SIGTERM, and systemd would restart it after a signal that it does not handle.
+    signum = SHUT_DOWN if pid is not None and catches(pid, SHUT_DOWN) else signal.SIGTERM
+    processes.stop([COMMAND], timeout_s=machine.agent_stop_s + machine.replica_grace_s + _COMMAND_S, signum=signum)
 
 
 async def is_running(folder: Path, machine: MachineSettings, clock: Clock) -> bool:
@@ -205,7 +213,7 @@ class MachineProcesses:
         self._log_starts: dict[str, int] = {}
         #: Names of processes that have served, or that ran for some time after a start.
         self._lived: set[str] = set()
-        self._machine: MachineSettings | None = None
+        self._machine = MachineSettings(name="", address="")  # the defaults, until :meth:`start`
         self._removed = False
         #: Whether the replica has loaded its state and tried to reach its peers. :meth:`ready` sets this.
         self.replica_answers = False
@@ -213,6 +221,10 @@ class MachineProcesses:
         self.around_upgrade: Callable[[], AbstractContextManager[None]] = nullcontext
         #: Whether the caller is blocked until a process has made room for its successor.
         self.is_replacing = False
+        #: Whether :meth:`stop` ends the pods, whatever the settings say.
+        self.ends_pods = False
+        #: Whether this command has changed the settings itself, and not another one that waits for the result.
+        self.has_changed_settings = False
 
     def __enter__(self) -> Self:
         try:
@@ -239,7 +251,8 @@ class MachineProcesses:
         )
         try:
             self.announce_stop()
-            self.stop(started_only=failed)
+            if self._commands:
+                self.stop(self._machine, self._commands if failed else (AGENT, REPLICA))
             if self._removed:
                 delete_keys(self.folder)
         finally:
@@ -250,6 +263,16 @@ class MachineProcesses:
         with suppress(OSError):  # the disk has become read-only
             os.ftruncate(self._lock, _STOPPING_BYTES)
 
+    def change_settings(self, before: MachineSettings, after: MachineSettings) -> None:
+        """Save the settings for :meth:`start`, on trial if they are new. Raises ConfigError."""
+        check_runtime(self.folder / "node", before, after)
+        trial.begin(self.folder, before, after)
+        self.has_changed_settings = after != before
+
+    def has_started(self, machine: MachineSettings) -> bool:
+        """Whether this command has started all processes of the machine."""
+        return (REPLICA in self._commands or not machine.replica) and (AGENT in self._commands or not machine.node)
+
     def stop_all(self, machine: MachineSettings) -> None:
         """Stop the agent, all pods and the replica, also those of an earlier command. The volumes stay.
 
@@ -258,8 +281,7 @@ class MachineProcesses:
         """
         self._commands.clear()
         self._started_s.clear()
-        signum = signal.SIGPWR if machine.leave_pods else signal.SIGTERM
-        self.processes.stop([AGENT], timeout_s=machine.agent_stop_s, signum=signum)
+        self.processes.stop([AGENT], timeout_s=machine.agent_stop_s, signum=SHUT_DOWN)
         self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S + machine.replica_grace_s)
         kill_helpers(self.folder)
         remove_pods(self.folder / "node", machine)
@@ -362,7 +384,8 @@ class MachineProcesses:
         if machine.node and left is not None:
             call_stand_in(self.folder, machine)
         if not machine.node:
-            self.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
+            self.processes.stop([AGENT], timeout_s=machine.agent_stop_s, signum=SHUT_DOWN)
+            remove_pods(self.folder / "node", machine)
         elif self.processes.signal(AGENT, MAKE_ROOM):
             self.processes.signal(AGENT, signal.SIGCONT)
             try:
@@ -421,7 +444,7 @@ class MachineProcesses:
         if name == REPLICA and _REMOVED.search(self._own_log_tail(name)):
             self._removed = True
             raise MachineRemovedError.of(self.folder)
-        if self._age_s(name) >= _SOON_S:
+        if self._age_s(name) >= _SOON_S and not trial.is_open(self.folder):  # a large log takes long to refuse
             self._lived.add(name)
         elif name not in self._lived:
             raise ProcessError(
@@ -463,20 +486,23 @@ class MachineProcesses:
                     pass  # it does not listen yet
                 await self._clock.sleep(_READY_POLL_S)
 
-    def stop(self, *, started_only: bool = True) -> None:
-        """Stop the agent with its pods, then the replica, so that the replica learns that the pods have ended. Does
-        nothing if nothing was started."""
-        names = self._commands if started_only or not self._commands else (AGENT, REPLICA)
-        machine = self._machine
-        agent_stop_s = machine.agent_stop_s if machine is not None else _AGENT_LEAVE_S
-        # If the machine shuts down, no later agent will adopt remaining pods, so stop them.
-        end_pods = machine is not None and machine.leave_pods and AGENT in names and is_shutting_down()
+    def stop(self, machine: MachineSettings, names: Container[str] = (AGENT, REPLICA)) -> None:
+        """Stop the agent, then the replica, so that the replica learns whether the pods keep running."""
+        ends_pods = self.ends_pods or not machine.leave_pods or is_shutting_down()
+        had_agent = self.has_agent()
+        # SIGTERM would make an agent of 0.9.0 end its pods.
         for name, timeout_s, signum in (
-            (AGENT, agent_stop_s, signal.SIGPWR if end_pods else signal.SIGTERM),
-            (REPLICA, _REPLICA_STOP_S + (machine.replica_grace_s if machine is not None else 0), signal.SIGTERM),
+            (AGENT, machine.agent_stop_s, SHUT_DOWN if ends_pods else MAKE_ROOM),
+            (REPLICA, _REPLICA_STOP_S + machine.replica_grace_s, signal.SIGTERM),
         ):
             if name in names and self.processes.stop([name], timeout_s=timeout_s, signum=signum):
                 self.say(f"the {name} did not stop within {timeout_s:g} s and was killed")
+        if AGENT not in names or not any((self.folder / "node").glob("pods/*")):
+            return
+        if not ends_pods:
+            self.say("the pods keep running. To end them, run `qd server --stop-pods` and stop it, or `qd uninstall`")
+        elif not had_agent:  # it has crashed, or had not started yet
+            remove_pods(self.folder / "node", machine)
 
 
 def has_lost_store(folder: Path, machine: MachineSettings) -> bool:

@@ -8,11 +8,12 @@ Layout::
       pki/                    certificates, in the layout of ``qd certs``; ``ca.key`` only if there is a replica
       replica/  node/         log and snapshots of the replica; state of the agent
       backups/  outbox/       snapshots and keys; their encrypted copy for other machines (``backups``)
+      settings-trial/         the old settings, until the machine serves with changed ones (``trial``)
       run/  log/              records and output of the two processes
       lock                    held by the command that manages the processes
 
-Settings on the command line or in the configuration file replace the saved ones. Settings that were fixed when the
-cluster was founded cannot change.
+A setting on the command line or in the configuration file replaces only that saved one, also within the lists of flags
+(``flags``). Settings that were fixed when the cluster was founded cannot change.
 
 A machine uses six consecutive ports: join server, clients, HTTP, peers, the agent, the agent's HTTP.
 """
@@ -41,6 +42,7 @@ from controlplane.config import DEFAULTS
 from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import ADMIN, FOLDER, Pki
 from controlplane.machine.cluster_settings import PROXY_MODES, ClusterSettings
+from controlplane.machine.flags import merge_flags, remove_flags
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [
@@ -83,7 +85,7 @@ class MachineSettings:
         cluster_token, cluster_cidr, service_cidr: settings of the cluster, fixed when it was founded.
         cluster_flags: additional flags that all replicas of the cluster use, if this machine has joined one.
         endpoints: client ports of other replicas. Empty on the machine that founded the cluster.
-        leave_pods: whether the agent leaves its pods running when it stops.
+        leave_pods: whether the pods keep running when the machine's command stops.
         replica_args, node_args: additional arguments for the command lines of the two processes.
         started: whether the replica has ever had data in its folder.
         kubelet: Kubernetes' kubelet runs the node. In place of an agent, the machine runs only the pod network.
@@ -101,7 +103,7 @@ class MachineSettings:
     service_cidr: str = DEFAULTS["service_cidr"]
     cluster_flags: tuple[str, ...] = ()
     endpoints: tuple[str, ...] = ()
-    leave_pods: bool = False
+    leave_pods: bool = True
     replica_args: tuple[str, ...] = ()
     node_args: tuple[str, ...] = ()
     started: bool = False
@@ -204,8 +206,8 @@ class MachineSettings:
             raise ConfigError(f"address {self.address}: must be the address that other machines connect to")
         if not self.replica and not self.node:
             raise ConfigError("this machine has neither a control-plane replica nor a node, so there is nothing to run")
-        if self.kubelet and self.leave_pods:
-            raise ConfigError("--leave-pods is for agents: the pods of a kubelet always keep running")
+        if self.kubelet and not self.leave_pods:
+            raise ConfigError("--stop-pods is for agents: the pods of a kubelet always keep running")
         if not 1 <= self.port <= 65_535 - _PORTS:
             raise ConfigError(f"port {self.port}: must be 1 to {65535 - _PORTS}; it is the first of {_PORTS}")
 
@@ -214,8 +216,11 @@ class MachineSettings:
     def save(self, folder: Path) -> None:
         """Save the settings in the folder. Raises ConfigError if the file cannot be written."""
         own = {key: value for key, value in asdict(self).items() if key != "cluster"}
+        # 0.9.0 saved "leave_pods": false also if nobody had asked for it, so that choice needs a key of its own.
+        own["stop_pods"] = not self.leave_pods
+        own["leave_pods"] = self.leave_pods and not self.kubelet
         # Older releases refuse these keys, and should do so only where they matter.
-        for key in ("kubelet", "non_voting"):
+        for key in ("kubelet", "non_voting", "stop_pods"):
             if not own[key]:
                 del own[key]
         write_private(folder / _SHARED_FILE, json.dumps(self.cluster.encode(), indent=1).encode())
@@ -237,6 +242,7 @@ class MachineSettings:
                     "use the newer program"
                 )
             values: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in raw.items()}
+            values["leave_pods"] = not values.pop("stop_pods", False)
             path = folder / _SHARED_FILE
             return cls(**values, cluster=ClusterSettings.decode(json.loads(path.read_bytes()) if path.exists() else {}))
         except FileNotFoundError:
@@ -257,8 +263,12 @@ class MachineSettings:
                     f"its cluster, and cannot be changed to {own[key]}"
                 )
         cluster = ClusterSettings.decode(self.cluster.encode() | shared)
-        accepts = shared.get("accept_tokens", True)
-        flags = tuple(one for one in self.cluster_flags if one != "--accept-tokens" or accepts)
+        # A saved flag for the same setting would override the option.
+        outdated = [f"--{key.replace('_', '-')}" for key, value in shared.items() if value is not True]
+        removed = {key: [*words.get(f"remove_{key}", ()), *outdated] for key in ("replica_args", "node_args")}
+        for key, names in removed.items():
+            own[key] = merge_flags(remove_flags(getattr(self, key), names), own.get(key, ()))
+        flags = remove_flags(self.cluster_flags, removed["replica_args"])
         after = replace(self, cluster=cluster, cluster_flags=flags, **own)
         after.validate()
         return after
@@ -270,10 +280,12 @@ def entrance_beside(endpoint: str) -> str:
 
 
 def split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split options into the fields of :class:`MachineSettings` and the fields of ``ClusterSettings``."""
+    """Split options into the fields of :class:`MachineSettings` and the fields of ``ClusterSettings``. Options that
+    remove flags are neither."""
     names = {one.name for one in fields(ClusterSettings)}
     shared = {key: value for key, value in options.items() if key in names}
-    return {key: value for key, value in options.items() if key not in names}, shared
+    own = {key: value for key, value in options.items() if key not in names and not key.startswith("remove_")}
+    return own, shared
 
 
 def flag_value(arguments: Sequence[str], flag: str) -> str | None:

@@ -9,6 +9,7 @@ from typing import Final
 
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
+from controlplane.machine import trial
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.hardware import HARDWARE_FILE
@@ -30,7 +31,7 @@ _OURS: Final = (
     "backups/.fetching", "run/agent.json", "run/command.json", "run/replica.json", "log/agent.log*", "log/replica.log*",
     "kubeconfig", "moved.json", "upgrade.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
     "movable-addresses", ".tmp-*-????????", "backups/.tmp-*-????????", "run/.tmp-*-????????",
-    HARDWARE_FILE, "restored-from", "restore.json", "cluster-settings.json", "machine.json",
+    HARDWARE_FILE, "restored-from", "restore.json", trial.FOLDER, "cluster-settings.json", "machine.json",
 )  # fmt: skip
 
 
@@ -60,8 +61,8 @@ def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], No
     Raises:
         ConfigError, ProcessError: something is left. The message says what.
     """
+    stop_command(folder, machine)  # first, because a stop of the service would leave the pods running
     remove_unit(folder, say)
-    stop_command(folder, machine)
     with MachineProcesses(folder, say=say) as running:  # the lock keeps a new command from starting meanwhile
         running.stop_all(machine)
         remove_addresses(folder)

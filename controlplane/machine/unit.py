@@ -16,6 +16,7 @@ from typing import Final
 from controlplane.base.atomic_files import write_private, write_public
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
+from controlplane.machine import trial
 from controlplane.machine.settings import MachineSettings
 
 __all__ = [
@@ -23,12 +24,11 @@ __all__ = [
     "NAME",
     "check_mounted",
     "check_unit",
-    "exempt_from_restarts",
     "install",
     "is_installed",
     "is_run_by_systemd",
-    "is_shutting_down",
     "is_the_service",
+    "remove_exemption",
     "remove_unit",
     "renew",
     "speaks_to_journal",
@@ -67,24 +67,19 @@ _NO_PYTHON: Final = (
 )
 #: The time that stopping takes in addition to the agent's time: the replica's time, and a reserve.
 _STOP_S: Final = 30.0
-#: needrestart also attributes the processes of the pods' scope to the service.
-_EXEMPTION: Final = r"""# Written by Quarterdeck. A restart of its service ends all pods of this machine.
-# After an update of libraries, run `systemctl reload quarterdeck`, which keeps the pods.
-$nrconf{override_rc}{qr(^quarterdeck(\.service)?$)} = 0;
-"""
+_OUR_FILE: Final = b"# Written by Quarterdeck."
 
 
 def unit_text(program: Path, folder: Path, *, agent_stop_s: float = 30.0) -> str:
     """Return the text of the systemd unit.
 
-    systemd stops only the main command, which then stops its processes in order. Pods that it leaves running keep
-    running. After a crash of the command, ``leftovers`` stops the processes.
+    systemd stops only the main command, which then stops its processes in order. The pods keep running, unless the
+    machine shuts down. After a crash of the command, ``leftovers`` stops the processes.
 
     The unit requires the machine's settings file. Without this check, `qd server` would found a new cluster if the data
     disk is not mounted.
 
-    The agent uses delegated control groups to enforce the pods' memory limits. Before systemd 254, it measures the
-    pods' memory instead.
+    The delegation lets the agent start a scope for its pods, whose control groups enforce their limits.
     """
     path = os.fspath(folder).replace("%", "%%")
     return f"""[Unit]
@@ -206,7 +201,6 @@ def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, b
         _write(folder, machine, units / NAME)
         say(f"written: {units / NAME}")
     _save_proxies(units / _VARIABLES, say)
-    exempt_from_restarts(folder, say, units=units)
     commands = (["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", NAME])
     if not booted.is_dir():
         say(
@@ -217,7 +211,7 @@ def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, b
     for command in commands:
         _run(command)
         say(f"done: {' '.join(command)}")
-    return _wait(machine, say)
+    return _wait(folder, machine, say)
 
 
 def remove_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, booted: Path = _BOOTED) -> None:
@@ -241,8 +235,7 @@ def remove_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNIT
     try:
         (units / "multi-user.target.wants" / NAME).unlink(missing_ok=True)
         (units / _VARIABLES).unlink(missing_ok=True)
-        if _exemption_path(units).exists():
-            _exemption_path(units).unlink()
+        remove_exemption(folder, say, units=units)
         path.unlink()
     except OSError as error:
         raise ConfigError(f"cannot remove {path}: {error.strerror}; run this as root") from error
@@ -264,29 +257,21 @@ def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *,
         before = path.read_text()
     except (ConfigError, FileNotFoundError):
         return
-    exempt_from_restarts(folder, say, units=units)
     if before != _text(folder, machine):
         _write(folder, machine, path)
         _run(["systemctl", "daemon-reload"])
         say(f"rewritten: {path}")
 
 
-def exempt_from_restarts(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS) -> None:
-    """Keep needrestart from restarting the machine's service after unattended updates, also if needrestart is installed
-    only later. An existing file is left unchanged. A failure is only a warning, because the machine can still run."""
-    path = _exemption_path(units)
-    if not is_installed(folder, units=units) or os.path.exists(path):
-        return
+def remove_exemption(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS) -> None:
+    """Remove the file with which 0.9.0 kept needrestart from restarting the service, so that updates of libraries reach
+    it. A failure is only a warning, because the machine can still run."""
+    path = units.parent.parent / "needrestart/conf.d/quarterdeck.conf"
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_public(path, _EXEMPTION.encode())
-    except (OSError, ConfigError) as error:
-        say(f"warning: needrestart may restart {NAME} after an update, which ends the pods: {error}")
-
-
-def _exemption_path(units: Path) -> Path:
-    etc = units.parents[1] if units.match("systemd/system") else units
-    return etc / "needrestart/conf.d/quarterdeck.conf"
+        if is_installed(folder, units=units) and path.exists() and path.read_bytes().startswith(_OUR_FILE):
+            path.unlink()
+    except OSError as error:
+        say(f"warning: cannot remove {path}, which keeps needrestart from restarting {NAME}: {error.strerror}")
 
 
 def _text(folder: Path, machine: MachineSettings) -> str:
@@ -332,12 +317,13 @@ def _program() -> Path:
     return own.absolute() if own.name == "qd" else Path(sys.executable).with_name("qd")
 
 
-def _wait(machine: MachineSettings, say: Callable[[str], None]) -> bool:
+def _wait(folder: Path, machine: MachineSettings, say: Callable[[str], None]) -> bool:
     """Wait until the machine serves. Return False at the time limit. Raises ConfigError if the service does not
-    start."""
+    start, or only with its old settings."""
     deadline_s = time.monotonic() + _SERVES_S
     parts = [machine.http] * machine.replica + [machine.agent_http] * machine.node
     while not all(map(_is_ready, parts)):
+        trial.check_refusal(folder)
         # Between two start attempts, the state is "activating".
         if (state := _said("systemctl", "is-active", NAME)) in ("activating", "failed"):
             start = _said("systemctl", "show", "--value", "--property=InvocationID", NAME)
@@ -350,7 +336,8 @@ def _wait(machine: MachineSettings, say: Callable[[str], None]) -> bool:
             say("the machine does not serve yet: see `qd status` and journalctl -u quarterdeck")
             return False
         time.sleep(_POLL_S)
-    say(f"machine {machine.name} is running at {machine.address}; to stop it: systemctl stop quarterdeck")
+    trial.check_refusal(folder)
+    say(f"machine {machine.name} is running at {machine.address} as the service quarterdeck")
     return True
 
 
@@ -361,11 +348,6 @@ def _is_ready(address: str) -> bool:
             return connection.getresponse().status == 200
     except (OSError, HTTPException):
         return False
-
-
-def is_shutting_down() -> bool:
-    """Whether systemd is shutting down this machine."""
-    return _BOOTED.is_dir() and _said("systemctl", "is-system-running") == "stopping"
 
 
 def speaks_to_journal() -> bool:

@@ -82,6 +82,14 @@ class VolumeFence:
                 log.error("event=fence_failed reason=%s", error)
             await self._clock.sleep(_LOOK_S)
 
+    async def close(self) -> None:
+        """Pause the pods now, because the agent ends, and the cluster may not know that it was stopped on purpose. The
+        next agent resumes them. Raises OSError."""
+        if self._handles and not self._closed:
+            log.warning("event=pods_fenced volumes=%s", ",".join(self._handles))
+            await pause.stop(self._containers_of(self._handles), self._clock)
+            self._save(self._handles, self._handles)
+
     async def look(self) -> None:
         """Pause or resume the pods, as necessary. Raises OSError."""
         silent_s = self._silent_s()

@@ -89,7 +89,7 @@ class Containers:
     def execute(self, name: str, *command: str) -> str:
         return run_step(*self._ctr, "tasks", "exec", "--exec-id", os.urandom(8).hex(), name, *command)
 
-    def stop(self, name: str, signal: str = "SIGTERM") -> int:
+    def stop(self, name: str, signal: str = "SIGPWR") -> int:
         """End a container, and return its exit code."""
         process = self.running.pop(name)
         if process.poll() is None:

@@ -726,7 +726,7 @@ def test_data_outlives_its_pod_and_the_agent_of_its_node(kubectl: Shell) -> None
     bound = kubectl("get", "pvc", "data-store-0", "-o", "jsonpath={.spec.volumeName}")
     volume = kubectl.qd.root / "nodes" / node / "volumes" / bound
     assert sorted(volume.parent.iterdir()) == [volume]
-    kubectl.qd.ok("local", "stop", node)
+    kubectl.qd.ok("local", "stop", node, "--with-pods")
     kubectl.qd.ok("local", "start", node)
     pods = ("get", "pods", "-l", "app=store", "-o", "jsonpath={.items[*].metadata.uid}")
     wait_until(lambda: kubectl(*pods) not in ("", uid), PATIENCE_S)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import socket
 import threading
 from collections.abc import Iterator
@@ -113,7 +112,7 @@ def test_no_new_connection_fails_in_a_rebalance_a_rollout_a_drain_or_a_clean_sto
     for stopped in ("m3", "m1"):
         machines.qd("m2", "leader", "move", "m1")
         with no_failed_connection(machines, "m2"):
-            machines.stop(stopped, signal.SIGTERM)
+            machines.stop(stopped)
         machines.plug_in(stopped)
         wait_until(lambda: machines.ask("m2", *machines.command("m2"), "status", "--check").returncode == 0, PATIENCE_S)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -104,7 +105,7 @@ def test_one_of_three_machines_rebuilds_the_cluster_and_two_new_machines_join(ma
     printed = ""
     for name, line in commands_of("disasters.md", "The majority is lost"):
         if line == "systemctl stop quarterdeck":
-            assert machines.stop(name) == 0
+            assert machines.stop(name, signal.SIGTERM) == 0
         elif line == "systemctl start quarterdeck":
             machines.type_line(name, "qd server")
             machines.wait_said(name, "runs: a replica and a node")

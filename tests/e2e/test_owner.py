@@ -97,9 +97,8 @@ def test_the_playbook_changes_nothing_in_a_second_run_and_applies_new_settings_w
 
 
 def test_expelled_machines_stop_their_pods_and_return_with_their_volumes(machines):
-    machines.type_line("m4", first_line := f"{start_replicas(machines)} --leave-pods")
+    machines.type_line("m4", first_line := start_replicas(machines))
     wait_ready(machines, "m1", everybody := {"m1", "m2", "m3", "m4"})
-    run(machines, "m3", "qd server --leave-pods")
     for name in ("m3", "m4"):
         start_writer(machines, name)
     machines.link_down("m4")

@@ -40,7 +40,7 @@ async def an_agent(state_dir: Path, replica: FakeReplica, *more: str) -> AsyncIt
         yield process
     finally:
         if process.returncode is None:
-            process.terminate()
+            process.send_signal(signal.SIGPWR)
         await process.communicate()
 
 
@@ -73,7 +73,7 @@ async def test_kill_9_of_the_agent_stops_no_pod_and_the_next_one_adopts_it(
     assert alive(pid)
     await eventually(lambda: not replica.sessions)  # a status of the killed agent may still be on its way
     replica.statuses.clear()
-    async with an_agent(state_dir, replica) as second:
+    async with an_agent(state_dir, replica, "--stop-pods") as second:
         await eventually(lambda: replica.ready("uid-a"))
         assert container_pid(state_dir, "uid-a") == pid
         assert list(replica.hellos[-1].running_pod_uids) == ["uid-a"]
@@ -84,15 +84,16 @@ async def test_kill_9_of_the_agent_stops_no_pod_and_the_next_one_adopts_it(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("signum", "flags"), [(signal.SIGTERM, []), (signal.SIGUSR1, ["--stop-pods"])])
 async def test_an_agent_makes_room_for_the_next_one_and_leaves_it_the_pods(
-    tmp_path: Path, replica: FakeReplica
+    tmp_path: Path, replica: FakeReplica, signum: signal.Signals, flags: list[str]
 ) -> None:
     state_dir = tmp_path / "n"
     replica.assign(make_pod("a"))
-    async with an_agent(state_dir, replica) as agent:
+    async with an_agent(state_dir, replica, *flags) as agent:
         await eventually(lambda: replica.ready("uid-a"))
         pid = container_pid(state_dir, "uid-a")
-        agent.send_signal(signal.SIGUSR1)
+        agent.send_signal(signum)
         assert await agent.wait() == 0
     assert alive(pid)
     await eventually(lambda: [goodbye.drained for goodbye in replica.goodbyes] == [False])
@@ -121,7 +122,7 @@ async def test_an_agent_whose_replicas_are_all_gone_keeps_its_pods_and_says_so(
             assert "no session with any control-plane replica" in (await _get(http, "/readyz?verbose"))[1]
             assert (await _get(http, "/livez"))[0] == 200
         assert alive(pid)
-        process.send_signal(signal.SIGTERM)
+        process.send_signal(signal.SIGPWR)
         assert await process.wait() == 0
     assert not alive(pid)
 

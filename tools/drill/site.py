@@ -53,7 +53,7 @@ class DrillSite:
         """Shut a machine down cleanly. :meth:`join` starts it again."""
         self.processes(name)  # remember the pods
         command = self._commands[name]
-        command.terminate()
+        command.send_signal(signal.SIGPWR)
         await until(f"{name} has stopped", lambda: command.returncode is not None)
         expect(command.returncode == 0, f"{name} has stopped with exit code {command.returncode}")
         await self.kill(name)

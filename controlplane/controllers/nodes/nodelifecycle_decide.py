@@ -46,7 +46,7 @@ Nodes whose pods were already replaced are ignored in all counts.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final
 
@@ -56,7 +56,7 @@ from controlplane.api.nodes.session_table import NodeContact
 from controlplane.base import failure_timings
 from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.kube.objects import SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
+from controlplane.kube.objects import STOPPED_ANNOTATION, SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
 from controlplane.kube.pod_mobility import is_interchangeable
 from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod, Taint
@@ -115,7 +115,8 @@ class LifecycleConfig:
         late_grace_s: how long agents may take to be heard again after their replica was late. This is longer than an
             agent's longest pause between two attempts.
         leader_grace_s: how long a new leader waits for the first report about an agent.
-        goodbye_grace_s: how long an agent may take to restart.
+        goodbye_grace_s: how long an agent may take to restart, together with its machine's replica. A kubelet has
+            as long.
         not_ready_after_s: how long a node is Suspect before it counts as dead.
         down_fraction: if more than this fraction of the nodes is down, the control plane counts as disconnected and
             evicts no pods.
@@ -132,7 +133,7 @@ class LifecycleConfig:
     replica_grace_s: float = 3.5
     late_grace_s: float = 5.0
     leader_grace_s: float = 4.0
-    goodbye_grace_s: float = 15.0
+    goodbye_grace_s: float = failure_timings.KUBELET_LEASE_S
     not_ready_after_s: float = failure_timings.NODE_DEAD_AFTER_S
     down_fraction: float = 0.55
     return_grace_s: float = 5.0
@@ -358,6 +359,8 @@ def decide(
     cases = []
     for node in nodes:
         contact = contact_of(node.metadata.name)
+        if contact is not None and STOPPED_ANNOTATION in node.metadata.annotations:
+            contact = _with_stored_goodbye(node, contact)
         restored = revision - int(node.metadata.resourceVersion or 0) >= config.restore_revisions
         cases.append(_Case(node, judge(contact, now_s, config), contact, restored))
     open_cases = [case for case in cases if not case.given_up and not case.drained]
@@ -389,6 +392,14 @@ def decide(
             may_evict = case.given_up or case.drained or (witnessed and not brake and not awaited)
         intents.extend(_intents(case, may_evict=may_evict, awaited=awaited))
     return LifecycleDecision(intents, down=down, considered=len(open_cases), cut_off=cut_off, brake=brake)
+
+
+def _with_stored_goodbye(node: Node, contact: NodeContact) -> NodeContact:
+    """Add the goodbye that the Node object records. Its report may be missing, because the leader has changed or the
+    agent's replica has stopped too, as in every restart of a machine's service."""
+    if contact.departed or _status_of(node, "Ready") != "True":
+        return contact
+    return replace(contact, departed=True, broken_since_s=max(contact.known_since_s, contact.last_seen_s or 0.0))
 
 
 def _intents(case: _Case, *, may_evict: bool, awaited: bool) -> Iterable[Intent]:

@@ -12,8 +12,7 @@ import pytest
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import version
 from controlplane.cli import join, server
-from controlplane.machine import reconfigure, unit
-from controlplane.machine.running import AGENT, COMMAND
+from controlplane.machine import reconfigure, trial, unit
 from controlplane.machine.settings import MachineSettings
 from tests.unit.cli.commands import qd
 
@@ -22,12 +21,15 @@ NODE = MachineSettings("k1", "127.0.0.7", replica=False, cluster_cidr="240.42.0.
 
 @pytest.fixture
 def command(tmp_path, monkeypatch):
-    """The command that runs the machine. At a signal, it replaces the agent, or ends if ``starts`` is False."""
-    made, pids = SimpleNamespace(restarts=0, starts=True), {COMMAND: 1, AGENT: 2}
+    """The command that runs the machine. At a signal, it accepts the settings, unless ``starts`` is False."""
+    made = SimpleNamespace(restarts=0, starts=True)
 
     def restart(*_):
         made.restarts += 1
-        pids.update({AGENT: 3} if made.starts else {COMMAND: None})
+        if made.starts:
+            trial.end(tmp_path)
+        else:
+            trial.take_back(tmp_path, "invalid capacity")
 
     async def found(before, *, where, **_):
         return before if where == "127.0.0.1" else replace(before, cluster_token="restored", endpoints=(f"{where}:2",))
@@ -38,7 +40,7 @@ def command(tmp_path, monkeypatch):
     for module in (join, server):
         monkeypatch.setattr(module, "log_what_matters", lambda: None)
     for name, value in {
-        "processes_of": lambda _: SimpleNamespace(pid=pids.get, log_tail=lambda *_: "invalid capacity"),
+        "processes_of": lambda _: SimpleNamespace(pid=lambda _: 1),
         "command_of": lambda _: 1,
         "os": SimpleNamespace(kill=restart),
         "build_at": AsyncMock(return_value=version()),
@@ -72,7 +74,7 @@ def test_settings_with_which_the_machine_does_not_start_are_taken_back(tmp_path,
 
 def test_a_changed_setting_does_not_bypass_the_checks_of_an_upgrade(tmp_path, command):
     reconfigure.build_at.return_value = "0.7.0+8dcc60d7c2"
-    assert "run `qd upgrade`" in qd("server", "--leave-pods", "--data-dir", str(tmp_path)).stderr
+    assert "run `qd upgrade`" in qd("server", "--stop-pods", "--data-dir", str(tmp_path)).stderr
     assert command.restarts == 0
 
 

@@ -10,7 +10,6 @@ from click.testing import CliRunner
 from controlplane.api.nodes.node_registration import _describe
 from controlplane.base.errors import ConfigError
 from controlplane.cli import join
-from controlplane.machine.settings import MachineSettings
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from node.config import AgentConfig
 from node.link.node_object import node_object
@@ -25,13 +24,9 @@ def test_the_node_gets_the_id_of_its_agent_and_keeps_it(tmp_path, caplog):
     assert caplog.text.count("event=provider_id_refused") == 1
 
 
-def test_join_adds_the_id_to_the_other_arguments_of_the_agent(tmp_path):
-    assert join._with_provider_id("a://1", ["--taint=x:NoSchedule"], tmp_path) == (
-        "--taint=x:NoSchedule",
-        "--provider-id=a://1",
-    )
-    MachineSettings("m", "127.0.0.1", node_args=("--always-tunnel", "--provider-id=a://1")).save(tmp_path)
-    assert join._with_provider_id("a://1", None, tmp_path) == ("--always-tunnel", "--provider-id=a://1")
+def test_join_adds_the_id_to_the_other_arguments_of_the_agent():
+    given = ["--taint=x:NoSchedule", "--provider-id", "a://0"]
+    assert join._with_provider_id("a://1", given) == ("--taint=x:NoSchedule", "--provider-id=a://1")
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,10 @@
-"""What the tools of a host get from us, or give us: needrestart's exemption, token files, settings and the playbook."""
+"""What the tools of a host get from us, or give us: needrestart, HOME, token files, settings and the playbook."""
 
 from __future__ import annotations
 
 import io
+import os
+import pwd
 import sys
 from pathlib import Path
 
@@ -12,32 +14,33 @@ import yaml
 from controlplane.base.errors import ConfigError
 from controlplane.cli.join import join
 from controlplane.cli.server import read_machine_settings
+from controlplane.local.programs import environment
 from controlplane.machine.tokens import JoinToken
-from controlplane.machine.unit import exempt_from_restarts, install, remove_unit, renew
+from controlplane.machine.unit import install, remove_exemption
 from tests.e2e.support import REPOSITORY
-from tests.unit.machine.settings_support import FOUNDER, a_machine
+from tests.unit.machine.settings_support import a_machine
 
 TOKEN, OTHER = (JoinToken("abcdef", letter * 26, "a" * 52) for letter in "sz")
 
 
-def test_the_service_is_exempt_from_needrestart_as_long_as_it_is_installed(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("text", "stays"), [("# Written by Quarterdeck. A restart", False), ("# the owner's", True)])
+def test_only_our_own_exemption_from_needrestart_is_removed(tmp_path: Path, text: str, stays: bool) -> None:
     (units := tmp_path / "etc/systemd/system").mkdir(parents=True)
     folder, path = a_machine(tmp_path / "m"), tmp_path / "etc/needrestart/conf.d/quarterdeck.conf"
-    exempt_from_restarts(folder, print, units=units)
-    assert not path.exists(), "this machine has no service"
     install(folder, print, units=units, booted=tmp_path / "no-systemd")
-    path.unlink()  # as an earlier release leaves it
-    renew(folder, FOUNDER, print, units=units)
-    assert r"$nrconf{override_rc}{qr(^quarterdeck(\.service)?$)} = 0;" in path.read_text()
-    remove_unit(folder, print, units=units, booted=tmp_path / "no-systemd")
     assert not path.exists()
+    path.parent.mkdir(parents=True)
+    path.write_text(text)
+    remove_exemption(tmp_path / "another-machine", print, units=units)
+    assert path.exists()
+    remove_exemption(folder, print, units=units)
+    assert path.exists() == stays
 
 
-def test_a_machine_runs_although_the_exemption_cannot_be_written(tmp_path: Path) -> None:
-    (tmp_path / "needrestart").touch()
-    said: list[str] = []
-    install(a_machine(tmp_path / "m"), said.append, units=tmp_path, booted=tmp_path / "no-systemd")
-    assert "warning: needrestart may restart" in "".join(said)
+def test_processes_get_a_home_although_systemd_sets_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the service ignored root's Docker login, and restic did not find the default AWS profile."""
+    monkeypatch.delenv("HOME", raising=False)
+    assert environment()["HOME"] == pwd.getpwuid(os.getuid()).pw_dir
 
 
 def token_of(*arguments: str | Path) -> JoinToken:

@@ -148,14 +148,14 @@ def test_a_new_replica_that_does_not_start_leaves_the_agent_of_the_old_release_i
     assert running.processes.pid(AGENT) is None, "a command that is asked to end ends the whole machine"
 
 
-@pytest.mark.parametrize(("node", "said"), [(True, MAKE_ROOM), (False, signal.SIGTERM)])
+@pytest.mark.parametrize(("node", "said"), [(True, MAKE_ROOM), (False, signal.SIGPWR)])
 def test_an_agent_leaves_its_pods_to_the_next_one_if_there_will_be_one(
     tmp_path: Path, monkeypatch, *, node: bool, said: signal.Signals
 ) -> None:
     """Regression: after `kill -9` of `qd server`, `qd server --no-node` left pods that nobody ever ended."""
     monkeypatch.setattr("controlplane.machine.running.call_stand_in", lambda *_: None)
     told = tmp_path / "told"
-    left_by_an_earlier_command(tmp_path, AGENT, listener(told, MAKE_ROOM, signal.SIGTERM))
+    left_by_an_earlier_command(tmp_path, AGENT, listener(told, MAKE_ROOM, signal.SIGPWR))
     wait_until(lambda: told.exists() and told.read_text() == "listens", 60)
     with MachineProcesses(tmp_path, say=print) as running:
         # Starting the next agent fails here, because it needs an address of this machine and a certificate.
@@ -165,17 +165,18 @@ def test_an_agent_leaves_its_pods_to_the_next_one_if_there_will_be_one(
         assert running.processes.pid(AGENT) is None
 
 
-@pytest.mark.parametrize(("down", "said"), [(True, signal.SIGPWR), (False, signal.SIGTERM)])
-def test_an_agent_that_leaves_its_pods_hears_when_the_whole_machine_goes_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, down: bool, said: signal.Signals
+@pytest.mark.parametrize("why", ["restart", "shutdown", "--stop-pods", "SIGPWR"])
+def test_a_stop_ends_the_pods_only_at_a_shutdown_or_on_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
-    monkeypatch.setattr("controlplane.machine.running.is_shutting_down", lambda: down)
+    monkeypatch.setattr("controlplane.machine.running.is_shutting_down", lambda: why == "shutdown")
     told = tmp_path / "told"
     with MachineProcesses(tmp_path, say=print) as running:
-        running._machine = replace(FOUNDER, leave_pods=True)
-        running._start(AGENT, listener(told, signal.SIGPWR, signal.SIGTERM))
+        running._machine = replace(FOUNDER, leave_pods=False) if why == "--stop-pods" else FOUNDER
+        running.ends_pods = why == "SIGPWR"
+        running._start(AGENT, listener(told, signal.SIGPWR, signal.SIGTERM, MAKE_ROOM))
         wait_until(lambda: told.exists() and told.read_text() == "listens", 60)
-    assert told.read_text() == str(int(said))
+    assert told.read_text() == str(int(MAKE_ROOM if why == "restart" else signal.SIGPWR))
 
 
 class SleepDrivenClock(SystemClock):

@@ -26,8 +26,8 @@ def test_a_machine_is_kept_and_what_is_said_later_wins(tmp_path: Path) -> None:
     MACHINE.save(tmp_path)
     found = MachineSettings.load(tmp_path)
     assert found == MACHINE
-    assert MACHINE.changed({"address": "10.0.0.9", "leave_pods": True}) == replace(
-        MACHINE, address="10.0.0.9", leave_pods=True
+    assert MACHINE.changed({"address": "10.0.0.9", "leave_pods": False}) == replace(
+        MACHINE, address="10.0.0.9", leave_pods=False
     )
 
 

@@ -21,6 +21,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
     pods_to_evict,
     stays_s,
 )
+from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.controllers.objects import whole
 
@@ -158,6 +159,18 @@ def test_each_step_down_is_one_mark_and_the_last_one_evicts() -> None:
     assert intents_for([suspect, *others], a=DEAD, **alive) == (["a dead evict", "a pods"], False)
     down = node("a", ready="Unknown", suspect="True", taints=DOWN_TAINTS)
     assert intents_for([down, *others], a=DEAD, **alive) == (["a pods"], False)
+
+
+@pytest.mark.parametrize("contact", [NodeContact(known_since_s=190.0), DEAD], ids=["new leader", "report lost"])
+def test_a_node_whose_agent_restarts_keeps_its_pods_although_the_leader_has_missed_its_goodbye(
+    contact: NodeContact,
+) -> None:
+    """A restart of a machine's service also stops the replica that has received the goodbye, and maybe the leader."""
+    nodes, alive = [node("a"), node("b"), node("c")], {"b": ALIVE, "c": ALIVE}
+    assert intents_for(nodes, a=contact, **alive) == (["a dead evict", "a pods"], False)
+    nodes[0].metadata.annotations[STOPPED_ANNOTATION] = "true"
+    assert intents_for(nodes, a=contact, **alive) == ([], False)
+    assert intents_for(nodes, a=NodeContact(known_since_s=180.0), **alive) == (["a dead evict", "a pods"], False)
 
 
 def test_a_node_that_is_heard_again_is_cleared_of_everything() -> None:

@@ -95,6 +95,11 @@ async def test_a_node_that_is_cut_off_pauses_pods_that_can_fail_over_also_across
     await fence.look()
     await fence.look()
     assert not pod.is_paused()
+    await fence.close()  # the agent stops, and no replica has confirmed its goodbye
+    fence = new_fence()
+    for is_paused in (True, True, False):
+        await fence.look()
+        assert pod.is_paused() == is_paused
 
 
 @pytest.mark.parametrize(

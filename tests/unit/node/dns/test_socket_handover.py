@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.machine.cleanup import kill_helpers
+from controlplane.local.pods import kill_helpers
 from node.dns.socket_handover import leave_socket, take_socket
 
 
