@@ -130,7 +130,9 @@ def _trace(cluster: LocalCluster) -> Path | str | None:
 def _restore(cluster: LocalCluster) -> str:
     running = [name for name in cluster.running() if name in _data_folders(cluster)]
     stop = "".join(f"run `qd local stop {name}`, and " for name in running)
-    if cluster.spec.store or not cluster.archive_location:
+    if cluster.spec.store:
+        return f"To restore it, {stop}run `qd snapshot restore FILE` with a file of `etcdctl snapshot save`"
+    if not cluster.archive_location:
         return f"To restore it, {stop}run `qd snapshot restore FILE` with a file of `qd snapshot save`"
     return f"To restore it, {stop}run `qd snapshot restore {shlex.quote(cluster.archive_location)}`"
 
