@@ -114,18 +114,12 @@ def test_the_doctors_advice_opens_the_ports_of_an_ingress(site: Site) -> None:
     site.kubectl("delete", "ingress", "web").check_returncode()
 
 
-@pytest.mark.parametrize("verb", ["kill --kill-whom=main --signal=KILL", "reload"], ids=["crash", "reload"])
+@pytest.mark.parametrize("verb", ["kill --kill-whom=main --signal=KILL", "reload", "restart"])
 def test_pods_keep_running_while_the_service_starts_again(site: Site, verb: str) -> None:
     """Regression: systemd could not start the service again: "Failed to spawn executor: Device or resource busy"."""
     run = site.wait_healthy()
     site.replace_agent(f"systemctl {verb} quarterdeck")
     assert site.wait_healthy() == run
-
-
-def test_a_restart_of_the_service_restarts_the_pods(site: Site) -> None:
-    run = site.wait_healthy()
-    site.replace_agent("systemctl restart quarterdeck")
-    assert site.wait_healthy() != run
 
 
 @pytest.mark.parametrize("script", ["ufw reload", "systemctl restart ufw", "systemctl restart systemd-networkd"])
