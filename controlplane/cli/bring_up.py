@@ -25,7 +25,7 @@ from controlplane.cli.common import err
 from controlplane.cli.rejoin import wait_members
 from controlplane.cli.waiting import POLL_S, Waiter, wait_nodes
 from controlplane.client import GrpcClient
-from controlplane.local import hints
+from controlplane.local import hints, pods
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.losses import begin_empty, refuse_founding
 from controlplane.local.old_processes import refuse_old_processes
@@ -104,6 +104,7 @@ async def bring_up(
         raise
     await refuse_old_processes(cluster)
     before = cluster.running()
+    had_pods = any(pods.running(cluster.node_dir(node.name)) for node in cluster.spec.nodes)
     if _lacks_relays(cluster.spec, wanted):
         _add_relays(cluster)
         before += [RELAY] if before else []
@@ -128,10 +129,10 @@ async def bring_up(
                 await wait_nodes(cluster, client, waiter)
                 await _apply(client, manifests, waiter)
     except asyncio.CancelledError:
-        _undo(cluster, before)
+        _undo(cluster, before, had_pods=had_pods)
         raise KeyboardInterrupt from None
     except Exception:
-        _undo(cluster, before)
+        _undo(cluster, before, had_pods=had_pods)
         if is_new:
             _forget(cluster, whole=not before_us)
         raise
@@ -213,14 +214,14 @@ def shape_of(spec: ClusterSpec) -> dict[str, Any]:
     }
 
 
-def _undo(cluster: LocalCluster, before: list[str]) -> None:
-    """Stop the processes that this command started. Other processes keep running."""
+def _undo(cluster: LocalCluster, before: list[str], *, had_pods: bool) -> None:
+    """Stop the processes that this command started. Other processes, and pods that ran before, keep running."""
     started = [name for name in cluster.running() if name not in before]
     if started:
         err.print(f"stopping the processes that were started: {', '.join(started)}")
-    if before:
-        for name in started:
-            cluster.stop(name)
+    if before or had_pods:
+        for name in reversed(started):
+            cluster.terminate(name)
     else:
         cluster.down()
 
