@@ -1,6 +1,6 @@
 # Sets up the machines of the group "quarterdeck": ansible-playbook -i INVENTORY --become playbook.yml
 # The first host founds the cluster, and makes the tokens. Quarterdeck must be installed on all hosts.
-# A cluster is founded only if all hosts of the group answer and none has a machine, also with --limit.
+# A cluster is founded only if all hosts of the group answer and none has any data of a machine, also with --limit.
 # Variables of the inventory:
 #   qd_settings    the options of `qd server --config`, such as {node-arg: [--label=rack=a]}
 #   qd_role        replica (the default), or node for a machine without a replica
@@ -46,16 +46,17 @@
           ansible.builtin.stat:
             path: >-
               {{ '/etc/systemd/system/quarterdeck.service' if item[1] == 'service' else
-                 hostvars[item[0]].get('qd_settings', {}).get('data-dir', '/var/lib/quarterdeck') ~ '/machine.json' }}
+                 hostvars[item[0]].get('qd_settings', {}).get('data-dir', '/var/lib/quarterdeck') ~ '/' ~ item[1] }}
           delegate_to: "{{ item[0] }}"
-          loop: "{{ groups['quarterdeck'][1:] | product(['data', 'service']) | list }}"
+          loop: "{{ groups['quarterdeck'][1:] | product(['machine.json', 'replica', 'node', 'pki', 'backups', 'service']) | list }}"
           register: others
 
         - name: Stop if another host has a machine
           ansible.builtin.fail:
             msg: >-
               The first host has no data, but another one has: {{ found | join(', ') }}.
-              Mount its disk, or make another replica the first host.
+              Mount its disk, or make another replica the first host. If all replicas have lost their data, restore
+              the cluster with `qd server --restore`.
           vars:
             found: "{{ others.results | selectattr('stat.exists') | map(attribute='item.0') | unique | list }}"
           when: found | length > 0

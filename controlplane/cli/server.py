@@ -32,7 +32,7 @@ from controlplane.cli.store_options import CREDENTIALS, access_of, changed_acces
 from controlplane.doctor.checkup import warn_about_machine
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
-from controlplane.machine import life, trial
+from controlplane.machine import life, refounding, trial
 from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, backup_flags
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
@@ -53,6 +53,7 @@ from controlplane.machine.running import (
     MachineRemovedError,
     begin_anew,
     is_running,
+    stop_command,
 )
 from controlplane.machine.settings import (
     PORT,
@@ -71,6 +72,7 @@ from controlplane.machine.unit import (
     check_unit,
     install,
     is_installed,
+    is_run_by_systemd,
     is_the_service,
     remove_exemption,
     speaks_to_journal,
@@ -323,6 +325,7 @@ async def until_stopped(
     "--store", metavar="etcd://HOST:PORT,...", help="Keep the state of a new cluster in an etcd that you run."
 )
 @etcd_options
+@click.option("--new-cluster", is_flag=True, help="Found an empty cluster, although an earlier one has lived here.")
 @click.option("--restore", "source", metavar="LOCATION", help="Create the cluster from these backups or a snapshot.")
 @click.option("--key-file", type=_FILE, help="With --restore: a file with the secret of the backups.")
 @click.option("--to-time", metavar="TIME", help="With --restore: the state at this time, not the newest.")
@@ -337,6 +340,7 @@ async def until_stopped(
 async def server(
     config: Path | None,
     installs: bool,
+    new_cluster: bool,
     source: str | None,
     key_file: Path | None,
     to_time: str | None,
@@ -365,14 +369,22 @@ async def server(
         raise ConfigError("--with-settings and --allow-unreadable need --restore")
     if source is None and (to_time or old_cluster or keep_node):
         raise ConfigError("--to-time, --cluster and --keep-node need --restore")
+    if new_cluster and (source is not None or MachineSettings.load(folder) is not None):
+        raise ConfigError(f"--new-cluster needs a folder without a machine, and no --restore; {folder} was not changed")
     if installs:
         check_unit(folder)
     log_what_matters()
     await end_if_duplicate(folder)
     asked = [source, to_time, old_cluster, new_authority, *([True] if with_settings else [])]
     origin = hashlib.sha256(json.dumps(asked).encode()).hexdigest()
+    is_in_place = False
     if (machine := MachineSettings.load(folder)) is None:
         check_mounted(folder)
+    elif source is not None and await asyncio.to_thread(refounding.has_unusable_store, folder, machine):
+        await refounding.refuse_second_cluster(folder, machine)
+        installs |= is_run_by_systemd(folder)
+        stop_command(folder, machine, ends_pods=False)
+        is_in_place = True
     elif source is not None:
         _check_restored(folder, machine, origin)
     is_new_access = machine is not None and machine.replica and set(take_store_options(options).values()) != {None}
@@ -385,7 +397,7 @@ async def server(
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         new = {"name": own_name(), "address": own_address(), **words}
-        if machine is not None:
+        if machine is not None and not is_in_place:
             before, machine = machine, machine.changed(words)
             if machine.cluster != before.cluster:
                 check_machine(machine, HostFacts.inspect())
@@ -394,6 +406,7 @@ async def server(
                 _change_access(folder, store)
             running.change_settings(before, machine)
         elif source is not None:
+            survivor = None if machine is None else refounding.begin_restore(folder, machine.changed(words), err.print)
             await choose_store(folder, None, is_new_cluster=True)
             chosen = Source(source, to_time=to_time, key_file=key_file, cluster=old_cluster)
             machine = await restore_cluster(
@@ -403,6 +416,7 @@ async def server(
                 folder,
                 new_authority=new_authority,
                 survivors=keep_node,
+                in_place=survivor,
                 with_settings=with_settings,
                 allow_unreadable=allow_unreadable,
                 on_missing=missing.append,
@@ -410,6 +424,10 @@ async def server(
             write_private(folder / _ORIGIN_FILE, origin.encode())
         else:
             machine = choose_settings(new, HostFacts.inspect())
+            if new_cluster:
+                refounding.begin_empty(folder, err.print)
+            else:
+                await asyncio.to_thread(refounding.refuse_founding, folder, machine)
             await choose_store(folder, access_of(store), is_new_cluster=True)
             machine = found(machine, folder, rand=SystemRand())
         founded = machine.replica and not machine.started and not machine.endpoints

@@ -47,6 +47,7 @@ async def restore_cluster(
     *,
     new_authority: bool,
     survivors: Collection[str] = (),
+    in_place: MachineSettings | None = None,
     on_missing: Callable[[str], None] = lambda _: None,
     with_settings: bool = False,
     allow_unreadable: bool = False,
@@ -54,6 +55,9 @@ async def restore_cluster(
     """Create the first machine of a cluster from backups. ``survivors`` are nodes that still have their volumes.
     ``on_missing`` receives each printed line about data that does not come back. The installation is the newest
     one in the backups; the last two arguments are those of ``RestoreChoices``.
+
+    ``in_place`` is a machine that has lost only its replica's data. It keeps its settings, and all nodes count as
+    survivors unless some are named.
 
     Raises ConfigError, or an error of ``snapshot_file``.
     """
@@ -97,12 +101,13 @@ async def restore_cluster(
             if new_authority:
                 keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
             older = {"private_metrics": False, "strict_pods": False}
-            machine = choose_settings({**older, **keys.options, **options}, HostFacts.inspect())
+            machine = in_place or choose_settings({**older, **keys.options, **options}, HostFacts.inspect())
             encryption = flag_value(machine.replica_args, "--encryption-provider-config")
             choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
             kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)
             planned, lines = await asyncio.to_thread(
-                plan_recovery, snapshot, folder, machine, survivors, recovery, present,
+                plan_recovery, snapshot, folder, machine, None if in_place and not survivors else survivors, recovery,
+                present,
                 settings.place_id if settings else "",
             )  # fmt: skip
             lines += [f"the restore {line}" for line in await returning_bindings(snapshot, None)]

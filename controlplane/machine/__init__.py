@@ -5,8 +5,8 @@ The settings and data of a machine are in one folder (``settings``). Its replica
 (``running``). A new machine shows a token (``tokens``) to a machine that has a replica (``join_server``), and receives
 what it needs to start (``newcomer``). ``life`` combines these parts, and ``upkeep`` has the periodic work.
 
-- The first start: ``founding``, ``restored``, ``saved_keys``, ``requirements``, ``cluster_settings``, ``names``,
-  ``etcd_access``.
+- The first start: ``founding``, ``refounding``, ``restored``, ``saved_keys``, ``requirements``, ``cluster_settings``,
+  ``names``, ``etcd_access``.
 - A running machine: ``cluster``, ``discovery``, ``routes``, ``backups``, ``contexts``, ``api_address``,
   ``address_watch``, ``agent_restart``, ``movable``.
 - Certificates and tokens: ``own_certificates``, ``rotation``, ``succession``, ``revoking``, ``kubeadm``; the join

@@ -44,6 +44,7 @@ __all__ = [
     "KEYS_FILE",
     "REVOKED_FILE",
     "ClusterKeys",
+    "archive_of",
     "backup_flags",
     "fetch_copy",
     "fill_outbox",
@@ -83,6 +84,14 @@ def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
     if flag_value(given, "--archive") is not None or flag_value(given, "--store") is not None:
         return []
     return list(_default_backups(folder).flags())
+
+
+def archive_of(machine: MachineSettings, folder: Path) -> str:
+    """Return the path or URL of the archive that the machine's replica writes."""
+    given = flag_value([*machine.cluster_flags, *machine.replica_args], "--archive")
+    if given and "://" in given:
+        return given
+    return str(folder / given if given else backups_of(folder))
 
 
 def _default_backups(folder: Path) -> BackupConfig:

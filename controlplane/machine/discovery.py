@@ -26,7 +26,7 @@ from controlplane.machine.newcomer import identify
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.settings import MachineSettings, pki_of
 
-__all__ = ["answering", "find_replicas", "forget_moved", "load_moved", "locate", "save_moved"]
+__all__ = ["answering", "find_replicas", "find_restored", "forget_moved", "load_moved", "locate", "save_moved"]
 
 log = logging.getLogger("quarterdeck.machine")
 
@@ -105,6 +105,15 @@ async def _verified(entrances: Iterable[str], machine: MachineSettings, folder: 
 
     await asyncio.gather(*map(verify, entrances))
     return found
+
+
+async def find_restored(machine: MachineSettings, folder: Path) -> str | None:
+    """Return the address of a known machine that now runs another cluster with the same CA, as after a restore."""
+    for entrance in set(machine.entrances) - {machine.entrance}:
+        with suppress(QuarterdeckError):
+            if (await locate(entrance, folder))[1] != machine.cluster_digest:
+                return entrance
+    return None
 
 
 async def locate(entrance: str, folder: Path, *, check_address: bool = False) -> tuple[MachineSettings, str]:

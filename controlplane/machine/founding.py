@@ -20,7 +20,7 @@ from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.restored import VolumeRecovery
 from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.routes import default_pods, is_loopback
-from controlplane.machine.running import check_ports
+from controlplane.machine.running import AGENT, check_ports, processes_of
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
 from controlplane.raft.config import MemberConfig
 
@@ -96,7 +96,7 @@ def restore(
     pki = pki_of(folder)
     if "ca.key" in keys.files and pki.exists and pki.ca.read_text() != keys.files.get("ca.crt"):
         raise ConfigError(f"{pki.folder} has another CA: move it away, or use another --data-dir")
-    check_ports(machine)
+    check_ports(machine, agent=processes_of(folder).pid(AGENT) is None)
     me = MemberConfig(machine.name, machine.peer, machine.client, machine.http)
     restore_member(
         snapshot, folder / "replica", name=machine.name, members=(me,), cluster_token=machine.cluster_token,

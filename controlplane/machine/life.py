@@ -20,7 +20,7 @@ from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
 from controlplane.local.pki import ADMIN
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
-from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
+from controlplane.machine.discovery import answering, find_replicas, find_restored, forget_moved, load_moved, save_moved
 from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.hardware import remember_computer
 from controlplane.machine.join_server import JoinServer
@@ -182,12 +182,21 @@ async def search_peers(running: MachineProcesses, machine: MachineSettings, cloc
         if not running.replica_answers:
             silent_at_s = clock.monotonic()
         elif waits and clock.monotonic() - silent_at_s >= _AGENT_WAITS_S and not running.has_agent():
-            running.say(
-                "the replica does not serve yet; see `qd status`. If the other machines have new addresses in another "
-                "network, stop this command, and run `qd join ADDRESS` with one of them"
-            )
             waits = False
             running.start_agent(machine)
+            running.say(_why_alone(await find_restored(machine, running.folder)))
+
+
+def _why_alone(restored_at: str | None) -> str:
+    """Say what to do about a replica that finds no peers."""
+    rejoin = "--token TOKEN --rejoin` here, with a token of `qd token create`; that keeps the pods and volumes"
+    if restored_at is not None:
+        return f"the cluster was restored, so this replica is outdated: run `qd join {restored_at} {rejoin}"
+    return (
+        "the replica does not serve yet; see `qd status`. If the other machines have new addresses in another network, "
+        "stop this command, and run `qd join ADDRESS` with one of them. If the cluster was restored on other machines, "
+        f"run `qd join ADDRESS {rejoin}"
+    )
 
 
 async def certify_address(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> MachineSettings:

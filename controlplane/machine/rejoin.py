@@ -1,8 +1,11 @@
 """Brings back a machine that was removed, revoked or left behind, for ``qd join`` with a new token.
 
-Invariant: nothing in the folder ``node`` is deleted, so all volumes stay. The machine is stopped only after the cluster
-has accepted the token, and its files change only after the cluster has admitted it. The replica joins as a new member,
-and its old data is kept. After a crash at any step, the same command continues.
+Invariant: nothing in the folder ``node`` is deleted, so all volumes stay. The pods stay too, unless the machine was
+removed or joins an unrelated cluster.
+
+The machine is stopped only after the cluster has accepted the token, and its files change only after the cluster has
+admitted it. The replica joins as a new member, and its old data is kept. After a crash at any step, the same command
+continues.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from controlplane.base.atomic_files import write_public
 from controlplane.base.clock import SystemClock
 from controlplane.base.duplicates import forget_duplicate
 from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.lineage import release_agent
 from controlplane.base.pki import issuers_of, read_certificate, split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.base.revocations import Revocations
@@ -95,16 +99,27 @@ async def readmit(
     ):
         return False  # the other machine has missed a rotation
     is_own = digest == machine.cluster_digest
-    intent = JoinIntent.REJOIN if is_forced else await _intent_of(folder, machine, met) if is_own else None
+    # A restore changes the digest, and keeps the CA.
+    is_related = is_own or is_own_token(folder, token)
+    if is_forced or (is_related and not is_own and machine.replica and has_lost_store(folder, machine)):
+        intent: JoinIntent | None = JoinIntent.REJOIN
+    else:
+        intent = await _intent_of(folder, machine, met) if is_own else None
     if intent is None:
-        if not machine.replica and not is_removed(folder) and (is_own or is_own_token(folder, token)):
+        if not machine.replica and not is_removed(folder) and is_related:
             await _renew_node(folder, machine, met, token, say)
         return False
     await check_admission(met, token, machine, intent)
-    say(f"{machine.name} stops with its pods, and joins again; if that fails, repeat this command")
-    stop_command(folder, machine)
+    saved = MachineSettings.load(folder) or machine
+    keeps_pods = is_related and intent is not JoinIntent.RETURN and saved.kubelet == machine.kubelet
+    pods = "and leaves its pods running" if keeps_pods and saved.leave_pods else "with its pods"
+    say(f"{machine.name} stops {pods}. It joins again; if that fails, repeat this command")
+    stop_command(folder, machine, ends_pods=not keeps_pods)
     with MachineProcesses(folder, say=say) as running:
-        running.stop_all(MachineSettings.load(folder) or machine)
+        if keeps_pods:
+            running.stop(saved)
+        else:
+            running.stop_all(saved)
         set_aside = partial(_set_aside, folder, machine, met, say, is_own=is_own)
         await join(
             met,
@@ -115,6 +130,8 @@ async def readmit(
             intent=intent,
             before_saving=set_aside,
         )
+        if not is_related:
+            release_agent(folder / "node")
         forget_duplicate(folder / "node")
         forget_removal(folder)
         write_public(used, token.id.encode())

@@ -86,7 +86,7 @@ def plan_recovery(
     snapshot: Path,
     folder: Path,
     machine: MachineSettings,
-    survivors: Collection[str],
+    survivors: Collection[str] | None,
     recovery: VolumeRecovery,
     present: Collection[str] | None = None,
     place_id: str = "",
@@ -95,6 +95,7 @@ def plan_recovery(
     cluster had no backups of volumes. Raises ConfigError if a survivor is unknown. Blocks.
 
     Args:
+        survivors: the nodes that still have their volumes. None: all.
         present: the short ids of restic's snapshots; None: unknown. An earlier state lists backups that have expired.
         place_id: the id of the place that has the backups. The default is the place in the state's settings.
     """
@@ -106,6 +107,8 @@ def plan_recovery(
     for which, obj in contents.objects.items():
         by_kind[contents.info(which).kind].append(obj)
     nodes = {node.metadata.name: node.metadata.uid for node in by_kind["Node"]}
+    if survivors is None:
+        survivors = nodes.keys()
     if unknown := sorted(set(survivors) - nodes.keys()):
         raise ConfigError(f"--keep-node {unknown[0]}: the backup has no such node; it has {', '.join(sorted(nodes))}")
     stored = contents.objects.get(ObjectId("ConfigMap", NAMESPACE, NAME))

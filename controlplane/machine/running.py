@@ -18,6 +18,7 @@ import errno
 import fcntl
 import os
 import re
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator
@@ -44,7 +45,7 @@ from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
 from controlplane.machine import trial
 from controlplane.machine.agent_restart import announce_restart
-from controlplane.machine.backups import backup_flags
+from controlplane.machine.backups import archive_of, backup_flags
 from controlplane.machine.cleanup import check_runtime, remove_pods
 from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed, return_advice
 from controlplane.machine.routes import call_stand_in, network_flags, route_pods
@@ -148,12 +149,12 @@ def processes_of(folder: Path) -> Processes:
     return Processes(folder / "run", folder / "log")
 
 
-def stop_command(folder: Path, machine: MachineSettings) -> None:
-    """Stop the `qd server` or `qd join` that runs a machine, and let it end the pods."""
+def stop_command(folder: Path, machine: MachineSettings, *, ends_pods: bool = True) -> None:
+    """Stop the `qd server` or `qd join` that runs a machine."""
     processes = processes_of(folder)
     pid = processes.pid(COMMAND)
     # 0.9.0 ends its pods at SIGTERM, and systemd would restart it after a signal that it does not handle.
-    signum = SHUT_DOWN if pid is not None and catches(pid, SHUT_DOWN) else signal.SIGTERM
+    signum = SHUT_DOWN if ends_pods and pid is not None and catches(pid, SHUT_DOWN) else signal.SIGTERM
     processes.stop([COMMAND], timeout_s=machine.agent_stop_s + machine.replica_grace_s + _COMMAND_S, signum=signum)
 
 
@@ -300,7 +301,7 @@ class MachineProcesses:
         if machine.replica and machine.started and not _has_store(self.folder / REPLICA):
             raise ConfigError(
                 f"the data of this machine's replica is missing from {self.folder / REPLICA}. Without it, the "
-                f"replica must not return under its old identity. Mount its disk, or {return_advice(replica=True)}"
+                f"replica must not return under its old identity. Mount its disk, or {_repair(machine, self.folder)}"
             )
         self._machine = machine
         self._stop_replica(machine)
@@ -503,6 +504,14 @@ class MachineProcesses:
             self.say("the pods keep running. To end them, run `qd server --stop-pods` and stop it, or `qd uninstall`")
         elif not had_agent:  # it has crashed, or had not started yet
             remove_pods(self.folder / "node", machine)
+
+
+def _repair(machine: MachineSettings, folder: Path) -> str:
+    """Say how a machine gets a new replica."""
+    restore = f"run `qd server --restore {shlex.quote(archive_of(machine, folder))}`"
+    if machine.replicas == [machine.client]:
+        return restore
+    return f"{return_advice(replica=True)}. If the data of all replicas is lost, {restore} on one machine first"
 
 
 def has_lost_store(folder: Path, machine: MachineSettings) -> bool:
