@@ -44,7 +44,6 @@ from controlplane.kube.volume_groups import claim_keys, volume_groups
 from controlplane.kube.volume_history import history_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
-from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 log = logging.getLogger("quarterdeck.backup")
