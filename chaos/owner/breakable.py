@@ -78,7 +78,12 @@ class BreakableCluster(ABC):
     def pods(self, node: str) -> set[int]:
         """Return the process groups of the pods that have a volume on the node."""
         found = pods.running(self.node_dir(node), self.site.machines.boot_id(self.machine_of(node)))
-        return {group for groups in found.values() for group in groups if Path(f"/proc/{group}/root/mnt/rows").exists()}
+        return {
+            group
+            for groups in found.values()
+            for group in groups
+            if Path("/proc", str(group), "root", "mnt", "rows").exists()
+        }
 
     def signal(self, folder: Path, signum: signal.Signals) -> None:
         """Send a signal to the replica or the agent that keeps its state in this folder, if it runs."""

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 from chaos.judge.findings import Finding, judge
 
-__all__ = ["Observation", "RepairRecord", "repair_findings"]
+__all__ = ["RepairObservation", "RepairRecord", "repair_findings"]
 
 
 @dataclass(frozen=True, slots=True)
-class Observation:
+class RepairObservation:
     """The state after a breakage or a command, which ``after`` names. Only ``check_passes`` comes from ``qd``."""
 
     after: str
@@ -31,14 +31,14 @@ class RepairRecord:
     """One history. ``cluster_uid`` is the uid of the namespace ``default`` before the first breakage."""
 
     cluster_uid: str = ""
-    observations: list[Observation] = field(default_factory=list)
+    observations: list[RepairObservation] = field(default_factory=list)
     #: The protections that worked before the first breakage, and do not work after a repair.
     lost_protections: list[str] = field(default_factory=list)
     #: Why the cluster is not healthy when no advice is left.
     defects: list[str] = field(default_factory=list)
     logged_errors: list[str] = field(default_factory=list)
 
-    def is_other_cluster(self, seen: Observation) -> bool:
+    def is_other_cluster(self, seen: RepairObservation) -> bool:
         return seen.cluster_uid not in ("", self.cluster_uid)
 
     def has_harm(self) -> bool:
@@ -49,16 +49,16 @@ class RepairRecord:
 def repair_findings(record: RepairRecord) -> list[Finding]:
     """Judge one history. Each harm is reported once, with the command after which it was first seen."""
 
-    def first(text: str, harms: Callable[[Observation], Iterable[str]]) -> Iterator[str]:
+    def first(text: str, harms: Callable[[RepairObservation], Iterable[str]]) -> Iterator[str]:
         for seen in record.observations:
             if names := sorted(harms(seen)):
                 yield f"after {seen.after}, {text.format(_listed(names))}"
                 return
 
-    def other_cluster(seen: Observation) -> list[str]:
+    def other_cluster(seen: RepairObservation) -> list[str]:
         return [seen.cluster_uid] if record.is_other_cluster(seen) else []
 
-    def hidden_losses(seen: Observation) -> frozenset[str]:
+    def hidden_losses(seen: RepairObservation) -> frozenset[str]:
         return seen.missing_writes | seen.incomplete_claims if seen.check_passes else frozenset()
 
     rules = {

@@ -12,7 +12,7 @@ from typing import Any, Final
 from chaos.cluster.cluster import run_in_thread
 from chaos.cluster.undo import FaultError
 from chaos.owner.breakable import QUOTA_BYTES, BreakableCluster
-from chaos.owner.repair_rules import Observation
+from chaos.owner.repair_rules import RepairObservation
 from chaos.workload.fleet import ROWS_PORT
 from controlplane.machine.settings import pki_of
 
@@ -44,7 +44,7 @@ class Witness:
         """From now on, expect the pods that run now to keep running."""
         self._pods = {node: self._cluster.pods(node) for node in self._cluster.claims}
 
-    async def observe(self, after: str, *, check_passes: bool) -> Observation:
+    async def observe(self, after: str, *, check_passes: bool) -> RepairObservation:
         """Read everything back. Then write a Secret through each replica, and a row to each volume."""
         claims = self._cluster.claims
         self.defects = []
@@ -60,7 +60,7 @@ class Witness:
         incomplete = [claim for node, claim in claims.items() if await self._lacks_rows(node)]
         ended = [claims[node] for node, groups in self._pods.items() if not groups <= self._cluster.pods(node)]
         erased = [claims[node] for node in self.erased if node in claims]
-        return Observation(after, check_passes, uid, *map(frozenset, (missing, ended, incomplete, erased)))
+        return RepairObservation(after, check_passes, uid, *map(frozenset, (missing, ended, incomplete, erased)))
 
     async def fill_store(self) -> None:
         """Write large Secrets until the store refuses one."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-__all__ = ["PREVIOUS", "RELEASES", "SAME_RELEASE", "WAY_FORWARD", "Release", "refusal", "why_too_old"]
+__all__ = ["PREVIOUS", "RELEASES", "SAME_RELEASE", "WAY_FORWARD", "PastRelease", "refusal", "why_too_old"]
 
 
-class Release(NamedTuple):
+class PastRelease(NamedTuple):
     """A release. ``code_id`` is the end of its build."""
 
     number: str
@@ -21,15 +21,15 @@ class Release(NamedTuple):
 
 
 RELEASES: Final = (
-    Release("0.1.0", "022d078b4ddadba7d09a2a2d1e83b5a4ddf8ad74", "1fe454ee6d"),
-    Release("0.2.0", "c4fe91ba69c04c87a8c5b166dec76c5f81624a57", "44c99016d7"),
-    Release("0.3.0", "bc7f175ed2dc01745e9ee51abab9c1bcb6d9daeb", "60d445c6e9"),
-    Release("0.4.0", "29af1ac19c1d954b501f58d6f9f61c7760cda6ea", "820fb571f3"),
-    Release("0.5.0", "d21687f8e159228bb351e94d700550345b93ef8c", "d6ea590de2"),
-    Release("0.6.0", "756c36a38b64fb901878eb479e80ef0974df8cf1", "31f9ef714b"),
-    Release("0.7.0", "7203a08b8b7cbb2bf3663a0de58a010e4db370a8", "8dcc60d7c2"),
-    Release("0.8.0", "98239de0ede5489bdfd0fc49fcc27fbb832ffa0f", "0954530015"),
-    Release("0.9.0", "1732c7d776139756ec27e079833634b586c152d3", "f5d872dd21"),
+    PastRelease("0.1.0", "022d078b4ddadba7d09a2a2d1e83b5a4ddf8ad74", "1fe454ee6d"),
+    PastRelease("0.2.0", "c4fe91ba69c04c87a8c5b166dec76c5f81624a57", "44c99016d7"),
+    PastRelease("0.3.0", "bc7f175ed2dc01745e9ee51abab9c1bcb6d9daeb", "60d445c6e9"),
+    PastRelease("0.4.0", "29af1ac19c1d954b501f58d6f9f61c7760cda6ea", "820fb571f3"),
+    PastRelease("0.5.0", "d21687f8e159228bb351e94d700550345b93ef8c", "d6ea590de2"),
+    PastRelease("0.6.0", "756c36a38b64fb901878eb479e80ef0974df8cf1", "31f9ef714b"),
+    PastRelease("0.7.0", "7203a08b8b7cbb2bf3663a0de58a010e4db370a8", "8dcc60d7c2"),
+    PastRelease("0.8.0", "98239de0ede5489bdfd0fc49fcc27fbb832ffa0f", "0954530015"),
+    PastRelease("0.9.0", "1732c7d776139756ec27e079833634b586c152d3", "f5d872dd21"),
 )
 PREVIOUS: Final = RELEASES[-1]
 #: A name that only replicas of this release know in gRPC's health service.

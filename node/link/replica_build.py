@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import grpc
-from grpc_health.v1.health_pb2 import HealthCheckRequest
+from grpc_health.v1 import health_pb2
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from controlplane.base.releases import SAME_RELEASE, why_too_old
@@ -23,7 +23,7 @@ async def why_replica_is_too_old(channel: grpc.aio.Channel, endpoint: str, crede
     """
     health: Any = HealthStub(channel)
     try:
-        await health.Check(HealthCheckRequest(service=SAME_RELEASE))
+        await health.Check(health_pb2.HealthCheckRequest(service=SAME_RELEASE))
     except grpc.aio.AioRpcError as error:
         if error.code() is grpc.StatusCode.NOT_FOUND:  # the session itself reports all other errors
             tls = credentials.client if isinstance(credentials, Reloader) else None

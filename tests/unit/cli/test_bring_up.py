@@ -9,8 +9,8 @@ import pytest
 from controlplane.local import ports
 from controlplane.local.cluster import LocalCluster
 from tests.unit.cli.commands import PORT_BASE, SHAPE, qd
+from tests.unit.local.pods_support import Node
 from tests.unit.local.support import script
-from tests.unit.local.test_pods import Node
 
 
 def test_up_that_does_not_serve_in_time_leaves_nothing_running(root: Path, program: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_running_cluster_is_given_relays_and_kept(cluster: LocalCluster) -> No
 
 
 def test_a_failed_start_ends_no_pod_that_ran_before(cluster: LocalCluster) -> None:
-    script(Path(LocalCluster.python), 'case "$*" in *"-m node"*) trap "touch pods-ended" TERM;; esac; sleep 60 & wait')
+    script(Path(LocalCluster.python), 'case "$*" in *"-m node"*) trap "touch pods-ended" PWR;; esac; sleep 60 & wait')
     (cluster.replica_dir("r1") / "wal").mkdir(parents=True)
     pod = Node(cluster.node_dir("node-1")).container("web")
     try:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.commands import qd
-from tests.unit.recovery.test_lost_quorum import MEMBERS, Directory
+from tests.unit.recovery.lost_quorum_support import MEMBERS, Directory
 
 
 @pytest.mark.parametrize("option", ["--yes", "--dry-run"])

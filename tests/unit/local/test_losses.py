@@ -5,26 +5,12 @@ from __future__ import annotations
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.diagnosis.cluster import diagnose
 from controlplane.local.cluster import LocalCluster
-from controlplane.local.facts import facts_of
 from controlplane.local.losses import begin_empty, refuse_founding
-from controlplane.local.spec import plan
+from tests.unit.local.losses_support import advice_of, cluster_with
 
 TRACES = ["nodes/node-1/lineage", "nodes/node-1/ranges.json", "nodes/gone/volumes/pvc-1", "kubeconfig",
           "archive/00000000000000ab/snapshots"]  # fmt: skip
-
-
-def cluster_with(folder, *paths, store="embedded"):
-    made = LocalCluster.create(folder, plan(replicas=3, nodes=1, port_base=21400, store=store, archive="archive"))
-    for path in paths:
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        (folder / path).touch()
-    return made
-
-
-def advice_of(cluster):
-    return {one.about.split()[1]: one.remedy for one in diagnose([], None, local=facts_of(cluster))}
 
 
 @pytest.mark.parametrize("store", ["embedded", "etcd"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.local.test_losses import advice_of, cluster_with
+from tests.unit.local.losses_support import advice_of, cluster_with
 
 DAMAGED = "quarterdeck: replica r1 stopped: log segment 1.wal is damaged at offset 7: checksum mismatch"
 REFUSED = "quarterdeck: replicas/r1 is superseded: r3 has reported that this member has lost its log"

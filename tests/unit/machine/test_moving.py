@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -168,8 +168,11 @@ async def test_a_replica_without_a_quorum_restarts_once_for_a_moved_peer_and_its
         return {"m1": MachineSettings("m1", address)}
 
     monkeypatch.setattr(life, "find_replicas", find)
+    monkeypatch.setattr(life, "find_restored", AsyncMock(return_value="192.0.2.1:7409"))
     running = Mock(folder=tmp_path, replica_answers=answers, has_agent=lambda: False)
     machine = MachineSettings("m2", "192.0.2.12", endpoints=("192.0.2.1:7410",), started=True)
     with pytest.raises(asyncio.CancelledError):
         await life.search_peers(cast("MachineProcesses", running), machine, Minute())
     assert (running.restart_replica.call_count, running.start_agent.call_count) == (restarts, int(answers))
+    said = [call.args[0] for call in running.say.call_args_list]
+    assert any("run `qd join 192.0.2.1:7409 --token TOKEN --rejoin`" in one for one in said) == answers

@@ -101,12 +101,13 @@ def test_one_command_at_a_time_watches_a_machine(tmp_path: Path) -> None:
         pass
 
 
-def test_a_replica_that_lost_its_data_does_not_come_back_as_who_it_was(tmp_path: Path) -> None:
-    with (
-        MachineProcesses(tmp_path, say=print) as running,
-        pytest.raises(ConfigError, match="qd join ADDRESS --token"),
-    ):
-        running.start(replace(FOUNDER, started=True))
+@pytest.mark.parametrize(
+    ("others", "advice"),
+    [((), "disk, or run `qd server --restore"), (("192.0.2.9:7410",), "qd join ADDRESS --token.*qd server --restore")],
+)
+def test_a_replica_that_lost_its_data_does_not_come_back_as_who_it_was(tmp_path: Path, others, advice) -> None:
+    with MachineProcesses(tmp_path, say=print) as running, pytest.raises(ConfigError, match=advice):
+        running.start(replace(FOUNDER, started=True, endpoints=others))
 
 
 async def test_a_process_that_ends_soon_ends_the_command_with_its_last_words(tmp_path: Path) -> None:

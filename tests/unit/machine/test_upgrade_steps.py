@@ -20,6 +20,7 @@ import pytest
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.process import version
+from controlplane.base.releases import PREVIOUS
 from controlplane.diagnosis.maintenance import LOCK_KEY
 from controlplane.machine import programs, upgrade_steps
 from controlplane.machine.maintenance_lock import MaintenanceError
@@ -37,7 +38,7 @@ from tests.unit.local.support import script as executable
 from tests.unit.machine.maintenance_support import FakeAdmin, FakeCluster
 from tests.unit.node.virtual import VirtualClock
 
-OLD, NEW = "0.0.1+aaaaaaaaaa", version()
+OLD, NEW = f"{PREVIOUS.number}+{PREVIOUS.code_id}", version()
 
 
 CALLER = UpgradeCaller("qd upgrade", 60, partial(click.echo, err=True), click.echo)
@@ -321,7 +322,7 @@ async def test_a_machine_without_a_replica_comes_after_those_that_have_one(
         endpoints = (f"127.0.0.1:{replica - 1}", f"127.0.0.1:{upgraded - 1}")
         machine = MachineSettings("n4", "127.0.0.1", port=agent - 5, replica=False, endpoints=endpoints)
         with pytest.raises(
-            MaintenanceError, match=f"must be upgraded first, and some do not run .*: 127.0.0.1:{replica} .0.0.1"
+            MaintenanceError, match=f"must be upgraded first, and some do not run .*: 127.0.0.1:{replica} .{PREVIOUS.number}"
         ) as refused:
             await _agent_alone(tmp_path, machine, CALLER, dry_run=False)
         assert str(upgraded) not in str(refused.value)

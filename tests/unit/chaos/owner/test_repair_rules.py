@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from chaos.judge.findings import Verdict
-from chaos.owner.repair_rules import Observation, RepairRecord, repair_findings
+from chaos.owner.repair_rules import RepairObservation, RepairRecord, repair_findings
 
-HEALTHY = Observation("`qd local up`", check_passes=True, cluster_uid="old")
-SILENT = Observation("the breakage")
+HEALTHY = RepairObservation("`qd local up`", check_passes=True, cluster_uid="old")
+SILENT = RepairObservation("the breakage")
 ONE = frozenset({"a"})
 CHECK = "qd status --check passed only with all data"
 
