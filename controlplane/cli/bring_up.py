@@ -171,7 +171,8 @@ def _open_or_create(root: Path, wanted: ClusterSpec) -> LocalCluster:
     elif shape_of(cluster.spec) != shape_of(wanted):
         raise ConfigError(
             f"{root} holds the data of a stopped cluster with {hints.options(**shape_of(cluster.spec))}. Start it "
-            "with these options, or remove it first: qd local down --destroy"
+            "with these options, or use another folder. Only if you want to delete its data and volumes: "
+            "qd local down --destroy"
         )
     return cluster
 

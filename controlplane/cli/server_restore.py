@@ -64,7 +64,7 @@ async def restore_cluster(
     if not is_url(source.url) and not Path(source.url).exists():
         raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
     if new_authority and (pki := pki_of(folder)).exists:
-        raise ConfigError(f"{pki.folder} has a CA: remove it, or use another --data-dir")
+        raise ConfigError(f"{pki.folder} has a CA: move it away, or use another --data-dir")
     # These imports are slow.
     from controlplane.cli.snapshot.newest import newest_installation, settle_installation
     from controlplane.machine.restore_steps import returning_bindings

@@ -192,7 +192,8 @@ def _strangers(heard: _Heard) -> Iterator[ClusterFinding]:
                 f"{listed(names)} {'is' if len(names) == 1 else 'are'} not in the same cluster as {listed(most)}. The "
                 "first start used another --cluster-token or other names in --initial-cluster, and later starts "
                 "cannot change that",
-                "Stop the wrong replicas, empty their data directories, and start them with the settings of the others",
+                "Find out which replicas have your data, because they may be the minority. Stop the others, move their "
+                "data directories aside, and start them with the settings of the right ones",
             )
 
 

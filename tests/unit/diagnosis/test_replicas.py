@@ -63,7 +63,7 @@ def test_a_replica_that_was_founded_with_another_token_is_named() -> None:
     refusal = {"r3": "cluster 1: r3 is in cluster 2"}
     (said,) = diagnose([up("r1", unreached=refusal), up("r2", unreached=refusal), up("r3", cluster=2)], "r1")
     assert said.startswith("r3 is not in the same cluster as r1 and r2. The first start used another --cluster-token")
-    assert "empty their data directories" in said
+    assert "move their data directories aside" in said
 
 
 def test_a_lost_majority_is_named_with_both_ways_out() -> None:
