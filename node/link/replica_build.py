@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import grpc
-from grpc_health.v1 import health_pb2
-from grpc_health.v1.health_pb2_grpc import HealthStub
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controlplane.base.releases import SAME_RELEASE, why_too_old
 from controlplane.transport.builds import ask_build
@@ -21,7 +20,7 @@ async def why_replica_is_too_old(channel: grpc.aio.Channel, endpoint: str, crede
 
     Only a replica of another release costs a second connection.
     """
-    health: Any = HealthStub(channel)
+    health: Any = health_pb2_grpc.HealthStub(channel)
     try:
         await health.Check(health_pb2.HealthCheckRequest(service=SAME_RELEASE))
     except grpc.aio.AioRpcError as error:

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from controlplane.base.process import version
-from controlplane.base.releases import PREVIOUS, RELEASES, WAY_FORWARD, Release, why_too_old
+from controlplane.base.releases import PREVIOUS, RELEASES, WAY_FORWARD, PastRelease, why_too_old
 from tests.tidy.sources import ROOT
 
 OLD = RELEASES[-2]
@@ -53,7 +53,7 @@ def test_the_version_of_another_program_is_accepted(build: str) -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda one: one.number)
-def test_the_id_of_a_release_is_that_of_its_commit(release: Release) -> None:
+def test_the_id_of_a_release_is_that_of_its_commit(release: PastRelease) -> None:
     command = ["git", "rev-parse", f"{release.commit}:controlplane", f"{release.commit}:node"]
     trees = subprocess.check_output(command, cwd=ROOT)
     assert release.code_id == hashlib.sha1(trees, usedforsecurity=False).hexdigest()[:10]

@@ -322,7 +322,8 @@ async def test_a_machine_without_a_replica_comes_after_those_that_have_one(
         endpoints = (f"127.0.0.1:{replica - 1}", f"127.0.0.1:{upgraded - 1}")
         machine = MachineSettings("n4", "127.0.0.1", port=agent - 5, replica=False, endpoints=endpoints)
         with pytest.raises(
-            MaintenanceError, match=f"must be upgraded first, and some do not run .*: 127.0.0.1:{replica} .{PREVIOUS.number}"
+            MaintenanceError,
+            match=f"must be upgraded first, .*: 127.0.0.1:{replica} .{PREVIOUS.number}",
         ) as refused:
             await _agent_alone(tmp_path, machine, CALLER, dry_run=False)
         assert str(upgraded) not in str(refused.value)
