@@ -4,6 +4,7 @@ one client writes and others connect to a Service."""
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos import releases
+from controlplane.base.releases import PREVIOUS
 from controlplane.local.hosts import Hosts
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import REPOSITORY, wait_until
@@ -22,8 +23,6 @@ from tests.e2e.upgrades import container_pids, no_write_fails
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1_500)]
 
-#: The newest release whose ``qd upgrade`` replaces a later one.
-WAY_BACK = "0.4.0"
 NODES, ALL = ("m1", "m2"), ("m1", "m2", "m3")
 #: A web server on each node, and a Service. The pods stay on their nodes, however long an agent takes to start.
 POD = """
@@ -91,6 +90,19 @@ class InstalledMachines(Machines):
             name = said.partition("next: ")[2][:2]
         assert sorted(done) == list(ALL)
 
+    def return_to(self, name: str, wheel: Path) -> None:
+        """Follow the manual's steps for a downgrade. The signal is that of ``systemctl reload``."""
+        self.pip_install(name, wheel)
+        refused = self.ask(name, *self.command(name), "upgrade", "--dry-run")
+        assert "downgrade" in refused.stderr, refused.stderr
+        os.kill(self.command_pid(name), signal.SIGUSR1)
+
+        def has_returned() -> bool:
+            done = self.ask(name, *self.command(name), "upgrade", "--dry-run")
+            return done.returncode == 0 and "nothing to do" in done.stdout
+
+        wait_until(has_returned, PATIENCE_S)
+
     def pods(self) -> list[tuple[str, int, bool]]:
         """The uid of each pod, its restarts, and whether it is ready."""
         items = json.loads(self.qd("m1", "get", "pods", "-o", "json"))["items"]
@@ -118,16 +130,11 @@ def run(*words: object, cwd: Path | None = None) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.fixture(scope="module", params=[WAY_BACK, releases.newest()])
-def version(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
 @pytest.fixture(scope="module")
-def wheels(version: str, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The wheels of a release and of this source tree."""
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    """The wheels of the last release and of this source tree."""
     old, new = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("new")
-    run("git", "archive", "--output", old / "source.tar", releases.RELEASES[version], cwd=REPOSITORY)
+    run("git", "archive", "--output", old / "source.tar", PREVIOUS.commit, cwd=REPOSITORY)
     run("tar", "-xf", "source.tar", cwd=old)
     for source, into in ((old, old), (REPOSITORY, new)):
         run("env", "QD_NATIVE=off", sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", into, cwd=source)
@@ -147,7 +154,7 @@ def machines(tmp_path: Path) -> Iterator[InstalledMachines]:
 
 @pytest.mark.parametrize("proxy_mode", ["nftables", "userspace"])
 def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connection(
-    version: str, machines: InstalledMachines, wheels: tuple[Path, Path], proxy_mode: str
+    machines: InstalledMachines, wheels: tuple[Path, Path], proxy_mode: str
 ) -> None:
     old, new = wheels
     for name in ALL:
@@ -179,8 +186,8 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
         machines.qd("m1", "apply", "-f", str(machines.folder / "later.yaml"))
         wait_until(lambda: [ready for *_, ready in machines.pods()] == [True] * 3, PATIENCE_S)
         pods, pids = machines.pods(), [container_pids(machines, node) for node in NODES]
-        if version == WAY_BACK:
-            machines.move_to(old)
+        for name in ALL:
+            machines.return_to(name, old)
 
     assert (machines.pods(), [container_pids(machines, node) for node in NODES]) == (pods, pids)
     calls = [f"{file.name}: {line}" for file in (first, second) for line in file.read_text().splitlines()]
