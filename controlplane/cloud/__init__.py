@@ -1,8 +1,8 @@
 """The cloud-controller-manager, which connects a cluster with the cloud that provides its machines.
 
 Start with ``provider``, the interface that each cloud must implement. ``local`` implements it for a single machine.
-``manager`` has the controllers, which work with every provider, and ``leader`` runs them in the leader. ``client``
-names their calls of the API, and ``status`` is the ConfigMap with their state.
+``manager`` and ``routes`` have the controllers, which work with every provider, and ``leader`` runs them in the leader.
+``client`` names their calls of the API, and ``status`` is the ConfigMap with their state.
 
 ``scaler`` adds and removes the machines of node groups, and states its invariant. Its parts:
 

@@ -77,6 +77,7 @@ class _Settings:
 
 class LocalProvider(CloudProvider):
     name: ClassVar[str] = "local"
+    listed_within_s: ClassVar[float] = 10.0  # a file is the list, so only a call of an earlier leader can be missing
     #: The command that starts and removes agents.
     qd: ClassVar[tuple[str, ...]] = (sys.executable, "-c", "from controlplane.cli.main import main; main()")
 

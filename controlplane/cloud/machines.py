@@ -1,4 +1,8 @@
-"""Ask the provider for machines, and follow each one until its Node is ready."""
+"""Ask the provider for machines, and follow each one until its Node is ready.
+
+Invariant: no machine is bought twice while the cloud's list lags. Each purchase is stored before its call, and counts
+as a machine of the group until the provider lists it, or until the provider's ``listed_within_s`` has passed.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,13 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import partial
+from dataclasses import replace
 from typing import Final
 
 from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.cloud import templates
+from controlplane.cloud import node_marks, templates
 from controlplane.cloud.provider import CALL_S, NodeGroup, NodeGroups
 from controlplane.cloud.scale_up import GroupState
 from controlplane.cloud.status import CloudStatus, GroupRecord
@@ -23,9 +27,6 @@ __all__ = ["NewMachines", "call_provider", "describe_failure", "run_calls"]
 
 log = logging.getLogger("quarterdeck.cloud")
 
-#: For this time, a requested machine counts as coming although the provider does not list it. The call of an earlier
-#: leader may be in flight.
-_UNLISTED_S: Final = 10.0
 #: A machine without a Node that no leader has requested counts as coming for at most this time.
 _UNREQUESTED_S: Final = 120.0
 #: The first and the longest pause after a failed attempt to grow. It doubles with each failure.
@@ -66,14 +67,31 @@ async def run_calls(group: NodeGroup, calls: Iterable[Callable[[], Awaitable[Non
 class NewMachines:
     """The machines that the groups have requested. The records are in ``status``, so the next leader knows them."""
 
-    def __init__(self, provider: NodeGroups, status: CloudStatus, clock: Clock) -> None:
+    def __init__(self, provider: NodeGroups, status: CloudStatus, clock: Clock, listed_within_s: float) -> None:
         self._provider, self._status, self._clock = provider, status, clock
+        self._listed_within_s = listed_within_s
         self._failures = Counter[str]()
         self._paused_until_s: dict[str, float] = {}
         #: The machines that this leader has seen with a Node.
         self._registered: dict[str, set[str]] = {}
         #: The machines that have no Node after their time, and when each may be removed.
         self._lost: dict[str, dict[str, float]] = {}
+
+    def completed(self, group: NodeGroup, nodes: Mapping[str, Node], now_s: float) -> NodeGroup:
+        """Return a group with the new machines that an earlier list has shown, but this list lacks. The servers of a
+        cloud may answer differently for some time."""
+        record = self._status.groups.get(group.name, GroupRecord())
+        missing = sorted(set(record.new) - set(group.nodes))
+        kept = [name for name in missing if self._is_new(group, record, name, nodes.get(name), now_s)]
+        return replace(group, nodes=(*group.nodes, *kept))
+
+    def _is_new(self, group: NodeGroup, record: GroupRecord, name: str, node: Node | None, now_s: float) -> bool:
+        if node is not None:
+            is_young = now_s - node.metadata.creationTimestamp.seconds < self._listed_within_s
+            return is_young and node_marks.removal_requested_at_s(node) is None
+        if name not in record.requested or name not in record.absent or _is_lost(group, record, name, now_s):
+            return False
+        return now_s - record.absent[name] < self._listed_within_s
 
     def observe(self, group: NodeGroup, nodes: Mapping[str, Node], now_s: float) -> GroupState:
         """Update the record of a group, and return its state."""
@@ -84,14 +102,17 @@ class NewMachines:
             record.learn(templates.learned_template(samples))
         if any(name in nodes for name in record.requested):
             del self._failures[group.name]
+        # The target has counted the machines that have left the group since.
+        record.target -= len(self._registered.get(group.name, set()).union(record.absent).difference(group.nodes))
         self._note_absent(group, record, nodes, now_s)
         self._report_lost(group, record, now_s)
+        record.new = [name for name in group.nodes if self._is_new(group, record, name, nodes.get(name), now_s)]
         coming = [
             position
             for position, name in enumerate(group.nodes)
             if name in starting or (name in record.absent and name not in self._lost[group.name])
         ]
-        if len(group.nodes) >= record.target or abs(now_s - record.asked_at_s) > _UNLISTED_S:
+        if len(group.nodes) >= record.target or abs(now_s - record.asked_at_s) > self._listed_within_s:
             record.target = 0
         coming += range(len(group.nodes), min(record.target, group.size_max))
         times_s = (record.asked_at_s, *(node.metadata.creationTimestamp.seconds for node in there))
@@ -102,7 +123,7 @@ class NewMachines:
     def _note_absent(self, group: NodeGroup, record: GroupRecord, nodes: Mapping[str, Node], now_s: float) -> None:
         absent = [name for name in group.nodes if name not in nodes]
         known = self._registered.get(group.name, set()) | record.absent.keys()
-        is_expected = abs(now_s - record.asked_at_s) < 2 * CALL_S
+        is_expected = abs(now_s - record.asked_at_s) < self._listed_within_s + 2 * CALL_S
         record.requested = [name for name in absent if name in record.requested or (is_expected and name not in known)]
         record.absent = {name: min(now_s, record.absent.get(name, now_s)) for name in absent}
         self._registered[group.name] = set(group.nodes) - set(absent)
@@ -126,37 +147,59 @@ class NewMachines:
 
     async def grow(self, state: GroupState, count: int) -> int:
         """Ask for machines, and return how many the provider has accepted. Raises ApiError."""
-        group, record = state.group, self._status.groups[state.group.name]
-        before = record.asked_at_s, record.target
-        record.asked_at_s, record.target = self._clock.wall_ms() / 1000, state.size + count
-        try:
-            await self._status.save()  # this also proves that no other replica leads
-        except BaseException:
-            record.asked_at_s, record.target = before
-            raise
+        group = state.group
         log.info("event=group_grows group=%s machines=%d", group.name, count)
-        outcomes: list[str] = []
-
-        async def grow_one() -> None:
-            if not any(outcomes):
-                outcomes.append(await call_provider(partial(self._provider.grow, group.name)))
-
-        await run_calls(group, [grow_one] * count)
-        added = outcomes.count("")
-        record.asked_at_s, record.target = self._clock.wall_ms() / 1000, state.size + added
+        added = 0
+        failures: list[Exception] = []
+        while added < count and not failures:
+            calls = min(max(1, group.calls_at_once), count - added)
+            failures = await self._buy(group, state.size + added, calls)
+            added += calls - len(failures)
         if added:
             sizes = f"{state.size + added} instead of {state.size} (max: {group.size_max})"
             self._status.event("Normal", "ScaledUpGroup", f"Scale-up: group {group.name} size set to {sizes}")
-        if why := next(filter(None, outcomes), ""):
+        if failures:
+            why = describe_failure(failures[0])
             log.warning("event=groups_failed reason=%s", why)
             self._status.event("Warning", "FailedToScaleUpGroup", f"Scale-up failed for group {group.name}: {why}")
             self._back_off(group)
         return added
 
+    async def _buy(self, group: NodeGroup, size: int, calls: int) -> list[Exception]:
+        """Record the intention, and then make concurrent calls. Return their failures. Raises ApiError."""
+        record = self._status.groups[group.name]
+        before = record.asked_at_s, record.target
+        record.asked_at_s = self._clock.wall_ms() / 1000
+        record.target = size + calls
+        try:
+            await self._status.save()  # this also proves that no other replica leads
+        except BaseException:
+            record.asked_at_s, record.target = before
+            raise
+        failures: list[Exception] = []
+
+        async def buy_one() -> None:
+            try:
+                async with asyncio.timeout(CALL_S):
+                    await self._provider.grow(group.name)
+            except Exception as error:  # noqa: BLE001 - a provider is foreign code
+                failures.append(error)
+
+        await run_calls(group, [buy_one] * calls)
+        record.target -= sum(map(_is_refusal, failures))
+        record.asked_at_s = self._clock.wall_ms() / 1000
+        return failures
+
     def _back_off(self, group: NodeGroup) -> None:
         pause_s = doubled(_BACKOFF_S, self._failures[group.name], _BACKOFF_S_MAX)
         self._failures[group.name] += 1
         self._paused_until_s[group.name] = self._clock.monotonic() + pause_s
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Whether a failed call has bought no machine. A call that got no answer may have bought one."""
+    errors = error, error.__cause__ or error.__context__
+    return not any(isinstance(one, TimeoutError | ConnectionError) for one in errors)
 
 
 def _is_lost(group: NodeGroup, record: GroupRecord, name: str, now_s: float) -> bool:

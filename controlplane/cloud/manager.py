@@ -3,14 +3,15 @@
 - A Node gets its provider id and the labels for its zone, region and instance type. Then the taint of uninitialized
   nodes is removed.
 - A Node is deleted if it is not ready and the cloud reports that its instance no longer exists. Nodes without a
-  provider id of this cloud are never deleted, because the cloud does not know them.
+  provider id of this cloud are never deleted, because the cloud does not know them. Neither are new Nodes, which the
+  cloud may not list yet.
 - A Service of type LoadBalancer without a load balancer class gets an address in its status.
-- If the provider supports routes, each node gets a route to its pods.
+- If the provider supports routes, each node gets a route to its pods (``routes``).
 - If the provider supports node groups, they are scaled with the demand of the pods (``scaler``).
 
 Like all controllers, these are level-triggered: a reconcile compares the current state with the desired state and does
 not depend on the event that caused it. Changes in the cloud cause no events, so everything that depends only on the
-cloud is checked every few seconds.
+cloud is checked every few seconds. Each node, route and Service fails separately, with an Event and its own back-off.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.client.caches import Caches, EventSink
-from controlplane.client.interface import NotFoundError, UnavailableError
+from controlplane.client.fenced import NotLeadingError
+from controlplane.client.interface import ApiError, NotFoundError, UnavailableError
 from controlplane.client.workqueue import WorkQueue
 from controlplane.cloud import node_marks
 from controlplane.cloud.client import CloudClient
-from controlplane.cloud.machines import describe_failure
-from controlplane.cloud.provider import CALL_S, CloudError, CloudProvider
+from controlplane.cloud.machines import NewMachines, describe_failure
+from controlplane.cloud.provider import CALL_S, RETRY_S_MAX, CloudProvider
+from controlplane.cloud.routes import RouteKeeper
 from controlplane.cloud.scaler import GroupScaler, ScalerCaches, give_back_all
 from controlplane.cloud.status import CloudStatus
 from controlplane.kube.objects import node_is_ready, queue_key, split_key
@@ -39,11 +42,10 @@ __all__ = ["CloudControllers"]
 
 log = logging.getLogger("quarterdeck.cloud")
 
-#: Interval between checks of the instance of a silent node, and between checks of the routes.
+#: Interval between checks of the instance of a silent or new node.
 _LOOK_S: Final = 5.0
-#: Initial and maximum delay before a failed request to the cloud is retried. The delay doubles with each failure.
+#: Initial delay before a failed request to the cloud is retried. The delay doubles with each failure.
 _RETRY_S: Final = 1.0
-_RETRY_S_MAX: Final = 60.0
 #: Maximum number of concurrent requests about nodes. Services are processed one at a time.
 _NODES_AT_ONCE: Final = 8
 #: Special keys in the queue of nodes. No node can have such a name.
@@ -101,9 +103,15 @@ class CloudControllers:
         groups, caches = provider.node_groups, self._scaler_caches
         scaler = None
         if groups is not None and caches is not None:
-            scaler = GroupScaler(groups, self._client, caches, status, events=self._events, clock=self._clock)
+            machines = NewMachines(groups, status, self._clock, provider.listed_within_s)
+            scaler = GroupScaler(groups, machines, self._client, caches, status, events=self._events, clock=self._clock)
+        routes = None
+        if provider.routes is not None:
+            routes = RouteKeeper(provider.routes, self._nodes, status, events=self._events, clock=self._clock)
 
         async def work(key: str) -> float | None:
+            if key == _ROUTES and routes is not None:
+                return await routes.reconcile()
             if key != _GROUPS:
                 return await self._node(provider, key)
             if scaler is not None:
@@ -121,7 +129,7 @@ class CloudControllers:
             for service in sorted(self._services.list(), key=lambda one: not one.status.loadBalancer.ingress):
                 if _concerns_balancers(service):
                     self._service_keys.add(queue_key(service))
-            if provider.routes is not None:
+            if routes is not None:
                 self._node_keys.add(_ROUTES)
             if caches is not None:
                 self._node_keys.add(_GROUPS)
@@ -134,7 +142,7 @@ class CloudControllers:
     def _forget(self) -> None:
         """Discard the state of an earlier term. Otherwise keys that were waiting then would be processed before the
         Services that have an address."""
-        delays = {"base_delay_s": _RETRY_S, "max_delay_s": _RETRY_S_MAX}
+        delays = {"base_delay_s": _RETRY_S, "max_delay_s": RETRY_S_MAX}
         self._node_keys = WorkQueue[str]("cloud-nodes", self._clock, **delays)
         self._service_keys = WorkQueue[str]("cloud-services", self._clock, **delays)
         #: uid → deleted Service whose load balancer may still exist.
@@ -166,19 +174,17 @@ class CloudControllers:
     # -- nodes -------------------------------------------------------------------------------------------------------
 
     async def _node(self, provider: CloudProvider, key: str) -> float | None:
-        if key == _ROUTES:
-            return await self._keep_routes(provider)
         node = self._nodes.get(key)
         if node is None:
             return None
         try:
             async with asyncio.timeout(CALL_S):
                 instance = await provider.instance(node)
-        except (CloudError, TimeoutError) as error:
-            log.warning(
-                "event=instance_unknown node=%s reason=%s", key, str(error) or "the cloud provider does not respond"
-            )
-            return _LOOK_S
+        except Exception as error:
+            why = describe_failure(error)
+            log.warning("event=instance_unknown node=%s reason=%s", key, why)
+            self._events.event(node, "Warning", "FailedToGetInstance", f"Could not find the node's machine: {why}")
+            raise UnavailableError(Code.UNAVAILABLE, why) from error
         if instance is None:
             return await self._lose(provider, node)
         changed = _copy(node)
@@ -201,6 +207,9 @@ class CloudControllers:
     async def _lose(self, provider: CloudProvider, node: Node) -> float | None:
         """Handle a node for which the cloud has no instance."""
         name = node.metadata.name
+        age_s = self._clock.wall_ms() / 1000 - node.metadata.creationTimestamp.seconds
+        if age_s < provider.listed_within_s and node_marks.removal_requested_at_s(node) is None:
+            return _LOOK_S  # the cloud may not list the new machine yet
         if not node.spec.providerID.startswith(f"{provider.name}://"):
             return None
         if node_is_ready(node):
@@ -216,23 +225,6 @@ class CloudControllers:
         why = f"Deleting node {name} because it does not exist in the cloud provider"
         self._events.event(node, "Normal", "DeletingNode", why)
         return None
-
-    async def _keep_routes(self, provider: CloudProvider) -> float:
-        routes = provider.routes
-        assert routes is not None
-        try:
-            async with asyncio.timeout(CALL_S):
-                there = dict(await routes.list())
-                wanted = {node.metadata.name: node for node in self._nodes.list() if node.spec.podCIDR}
-                for name, cidr in there.items():
-                    if name not in wanted or wanted[name].spec.podCIDR != cidr:
-                        await routes.remove(name)
-                for name, node in wanted.items():
-                    if there.get(name) != node.spec.podCIDR:
-                        await routes.add(node)
-        except (CloudError, TimeoutError) as error:
-            log.warning("event=routes_failed reason=%s", str(error) or "the cloud provider does not respond")
-        return _LOOK_S
 
     # -- Services ----------------------------------------------------------------------------------------------------
 
@@ -262,8 +254,10 @@ class CloudControllers:
                     marked.metadata.finalizers.append(_FINALIZER)
                     service = await self._client.update(marked)
                 ingress = await balancers.ensure(service, [node for node in self._nodes.list() if _is_balanced(node)])
-        except (CloudError, TimeoutError) as error:
-            why = str(error) or "the cloud provider does not respond"
+        except (ApiError, NotLeadingError):
+            raise
+        except Exception as error:
+            why = describe_failure(error)
             if service is not None:
                 said = f"Error syncing load balancer: {why}"
                 self._events.event(service, "Warning", "SyncLoadBalancerFailed", said)

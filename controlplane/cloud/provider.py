@@ -32,6 +32,8 @@ __all__ = [
 
 #: The time limit of each call of a provider.
 CALL_S: Final = 60.0
+#: The longest pause before a failed call is repeated. Pauses double until they reach it.
+RETRY_S_MAX: Final = 60.0
 
 
 class CloudError(QuarterdeckError):
@@ -141,7 +143,10 @@ class NodeGroups(Protocol):
         ...
 
     async def grow(self, group: str) -> None:
-        """Add a machine to the group. Its agent registers the Node itself. This is called once for each machine."""
+        """Add a machine to the group. Its agent registers the Node itself. This is called once for each machine.
+
+        CloudError means that no machine was added. Raise TimeoutError if the cloud may have added one.
+        """
         ...
 
     async def remove(self, group: str, node: Node) -> None:
@@ -155,6 +160,10 @@ class CloudProvider(ABC):
 
     #: The name of the provider, which is the scheme of its provider ids.
     name: ClassVar[str]
+    #: The longest time from the start of ``grow`` until ``instance`` and the groups' ``list`` reliably show the new
+    #: machine. Until then, the machine is not bought again, and its Node is not deleted. The default allows for a whole
+    #: call, and for the five minutes that EC2 advises.
+    listed_within_s: ClassVar[float] = CALL_S + 300
 
     def __init__(self, config: Path | None = None) -> None:
         """Raises ConfigError if the file is invalid."""

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.client.caches import Caches, EventSink
@@ -30,7 +31,7 @@ from controlplane.cloud import node_marks
 from controlplane.cloud.client import CloudClient
 from controlplane.cloud.machines import NewMachines, call_provider, describe_failure, run_calls
 from controlplane.cloud.protection import protected_nodes
-from controlplane.cloud.provider import CALL_S, NodeGroup, NodeGroups
+from controlplane.cloud.provider import CALL_S, RETRY_S_MAX, NodeGroup, NodeGroups
 from controlplane.cloud.scale_down import VANISHING_S, DrainHistory, ScaleDown, delays_removal, may_be_vanishing
 from controlplane.cloud.scale_up import GroupState, ScaleUp
 from controlplane.cloud.status import CloudStatus
@@ -55,7 +56,7 @@ _IDLE_SCAN_S, _DRAIN_SCAN_S = 5.0, 1.0
 _REST_FACTOR: Final = 4
 #: Planning for one object costs about as much as parsing this many bytes.
 _OBJECT_BYTES: Final = 300
-#: The pauses after a failed drain, and after a failed call of the provider's ``remove``.
+#: The pauses after a failed drain, and after the first failed call of the provider's ``remove``.
 _DRAIN_RETRY_S, _REMOVAL_RETRY_S = 180.0, 10.0
 #: All drains end if no scan has succeeded for this time.
 _FAILING_S_MAX: Final = 120.0
@@ -108,6 +109,12 @@ async def give_back_all(nodes: Iterable[Node], why: str, client: CloudClient, ev
             events.event(node, "Normal", "ScaleDownCancelled", f"the node stays: {why}")
 
 
+def _pause_after_failure_s(failing_s: float) -> float:
+    """Pause as long as the scans have been failing, so that the pauses double. Do not miss the end of the drains."""
+    pause_s = min(max(failing_s, _IDLE_SCAN_S), RETRY_S_MAX)
+    return min(pause_s, _FAILING_S_MAX - failing_s) if failing_s < _FAILING_S_MAX else pause_s
+
+
 class ScalerCaches:
     """The caches that a scan reads. Create this before the informers run."""
 
@@ -141,6 +148,7 @@ class GroupScaler:
     def __init__(
         self,
         provider: NodeGroups,
+        machines: NewMachines,
         client: CloudClient,
         caches: ScalerCaches,
         status: CloudStatus,
@@ -150,7 +158,7 @@ class GroupScaler:
     ) -> None:
         self._provider, self._client, self._caches, self._status = provider, client, caches, status
         self._events, self._clock = events, clock
-        self._machines = NewMachines(provider, status, clock)
+        self._machines = machines
         #: When the first scan began that has not succeeded since.
         self._failing_since_s: float | None = None
         self._history: dict[str, DrainHistory] = {}
@@ -168,29 +176,31 @@ class GroupScaler:
         if self._failing_since_s is None:
             self._failing_since_s = self._clock.monotonic()
         failing_s = self._clock.monotonic() - self._failing_since_s
-        if failing_s > _FAILING_S_MAX:
+        if failing_s >= _FAILING_S_MAX:
             await give_back_all(self._current_nodes().values(), "scaling keeps failing", self._client, self._events)
         try:
             async with asyncio.timeout(CALL_S):
                 groups = await self._provider.list()
         except Exception as error:  # noqa: BLE001 - a provider is foreign code
-            return await self._report(describe_failure(error))
+            await self._report(describe_failure(error))
+            return _pause_after_failure_s(failing_s)
         if groups and (unfilled := ", ".join(self._caches.unfilled())):
             if failing_s < _FILL_S_MAX:
                 return _DRAIN_SCAN_S
-            return await self._report(f"the cloud controllers cannot list {unfilled}; check their permissions")
+            await self._report(f"the cloud controllers cannot list {unfilled}; check their permissions")
+            return _IDLE_SCAN_S
         await self._status.report("")
         pause_s = await self._scale(groups)
         self._failing_since_s = None
         return pause_s
 
-    async def _report(self, problem: str) -> float:
+    async def _report(self, problem: str) -> None:
         log.warning("event=groups_failed reason=%s", problem)
         await self._status.report(problem)
-        return _IDLE_SCAN_S
 
     async def _scale(self, groups: Sequence[NodeGroup]) -> float:
         nodes = self._current_nodes()
+        groups = [self._machines.completed(group, nodes, self._now_s()) for group in groups]
         await self._give_back_ungrouped(groups, nodes)
         states = [
             await call_cooperatively(
@@ -327,8 +337,8 @@ class GroupScaler:
         log.info("event=group_shrinks group=%s node=%s", group.name, name)
         if why := await call_provider(partial(self._provider.remove, group.name, marked)):
             log.warning("event=groups_failed reason=%s", why)
+            history.rests_until_s = self._now_s() + doubled(_REMOVAL_RETRY_S, history.failed_removals, RETRY_S_MAX)
             history.failed_removals += 1
-            history.rests_until_s = self._now_s() + _REMOVAL_RETRY_S
             self._events.event(node, "Warning", "ScaleDownFailed", f"failed to remove the machine: {why}")
         else:
             history.rests_until_s = self._now_s() + CALL_S  # the provider may list the machine for some time

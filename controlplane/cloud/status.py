@@ -37,6 +37,7 @@ class GroupRecord:
         target: the size that it asked for, or 0 once the provider lists that many machines.
         absent: since when each machine has had no Node.
         requested: those of them that a leader has asked for, and that have never registered.
+        new: the listed machines that are so new that a later list may lack them again.
     """
 
     template: str = ""
@@ -44,6 +45,7 @@ class GroupRecord:
     target: int = 0
     absent: dict[str, float] = field(default_factory=dict)
     requested: list[str] = field(default_factory=list)
+    new: list[str] = field(default_factory=list)
 
     @property
     def learned(self) -> Node | None:
@@ -124,6 +126,7 @@ def _decode(text: str) -> dict[str, GroupRecord]:
             absent = {str(machine): float(since_s) for machine, since_s in one["absent"].items()}
             requested = list(map(str, one["requested"]))
             found[name] = GroupRecord(one["template"], float(one["asked_at_s"]), int(one["target"]), absent, requested)
+            found[name].new = list(map(str, one.get("new", ())))
             _ = found[name].learned  # a damaged template must fail here, and not in every scan
     except (ValueError, TypeError, LookupError, AttributeError, DecodeError) as error:
         log.warning("event=cloud_status_ignored reason=%r", error)

@@ -99,7 +99,7 @@ async def test_the_node_of_an_instance_that_is_gone_is_deleted_and_no_other(worl
         await world.until(lambda: world.api.peek(Node, "node-1") is None)
         await world.pass_time(30)
     assert [one.metadata.name for one in world.api.all(Node)] == ["foreign", "node-2", "node-3"]
-    assert world.events.said[0][0] == "DeletingNode"
+    assert {reason for reason, _ in world.events.said} == {"DeletingNode", "FailedToGetInstance"}
 
 
 async def test_a_node_that_is_ready_is_kept_whatever_the_cloud_says(world: World) -> None:
