@@ -11,7 +11,7 @@ Start with ``store``.
 | download and store images | ``pull``, ``pulled`` |
 | connect to the sources of images | ``registries`` (settings), ``registry`` and ``challenges`` (client), ``peers`` |
 | choose the image for this machine's processor | ``platforms`` |
-| give a container the program, user and environment of its image | ``container`` |
+| give a container the program, user and environment of its image | ``container``, ``accounts`` |
 | parse the names of images | ``names`` |
 
 ``runtime.helper`` mounts the unpacked files. Nodes with a container runtime use only ``names``, ``attempts`` and

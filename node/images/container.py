@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
+from node.images.accounts import ImageAccount, parse_accounts, parse_groups, parse_id
 from node.images.archive import get
 from node.images.store import Image
 from node.images.unpack import resolve_inside
@@ -26,8 +27,6 @@ from node.runtime.signals import stop_signal_name
 __all__ = ["ImageUser", "declared_volumes", "of_image", "switched_user"]
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_ID_MAX: Final = (1 << 32) - 2
-_DIGITS_MAX: Final = 10
 _FILE_BYTES_MAX: Final = 1 << 20
 #: Limits that keep the search quick: the size of a script, the number of directories in ``PATH``, of programs in each,
 #: of files that are read, and of scripts that may come between the command and the entry point.
@@ -106,8 +105,7 @@ def switched_user(config: ContainerConfig, image: Image) -> str | None:
     """
     for code in _scripts(config, image):
         if (wanted := _SWITCH.findall(code)) and _ASKS_FOR_USER.search(code):
-            accounts = [one for one in _lines(image.root, "/etc/passwd", 7) if one[2] != "0"]
-            names = {key: one[0] for one in accounts for key in (one[0], one[2])}
+            names = {key: one.name for one in _accounts(image) if one.uid for key in (one.name, str(one.uid))}
             return next((names[one] for word in wanted if (one := _expanded(word, config.env)) in names), "")
     return None
 
@@ -173,13 +171,13 @@ def _placed(mount: Mount, root: Path) -> Mount:
 
 def _user(config: ContainerConfig, image: Image) -> ImageUser:
     wanted, _, group = get(image.settings, "User", str).partition(":")
-    accounts = list(_lines(image.root, "/etc/passwd", 7))
-    groups = list(_lines(image.root, "/etc/group", 4))
-    account = next((one for one in accounts if wanted and wanted in (one[0], one[2])), None)
-    uid = _number(account[2] if account else wanted or "0")
-    gid = _number(account[3]) if account else 0
-    if group:
-        gid = _number(next((one[2] for one in groups if one[0] == group), group))
+    accounts = _accounts(image)
+    groups = parse_groups(_read(image.root, "/etc/group", _FILE_BYTES_MAX))
+    account = _account_of(wanted, accounts)
+    uid = account.uid if account else parse_id(wanted or "0")
+    gid = account.gid if account else 0
+    if group and (gid := parse_id(group)) is None:
+        gid = next((one.gid for one in groups if one.name == group), None)
     if wanted.isdecimal() or not wanted:
         check_user(config.pod, config.container, cri.Image(uid=cri.Int64Value(value=uid or 0)))
     else:
@@ -187,32 +185,28 @@ def _user(config: ContainerConfig, image: Image) -> ImageUser:
     contexts = (config.container.securityContext, config.pod.spec.securityContext)
     if (own := next((one.runAsUser for one in contexts if one.HasField("runAsUser")), None)) is not None:
         uid, wanted = own, str(own)
-        account = next((one for one in accounts if one[2] == wanted), None)
-        gid = _number(account[3]) if account else 0
+        account = _account_of(wanted, accounts)
+        gid = account.gid if account else 0
     gid = next((one.runAsGroup for one in contexts if one.HasField("runAsGroup")), gid)
     if uid is None or gid is None:
         raise CreateError("CreateContainerError", f'unable to find user "{wanted}" or its group in the image')
-    account = account or next((one for one in accounts if one[2] == str(uid)), None)
+    account = account or _account_of(str(uid), accounts)
     of_pod = config.pod.spec.securityContext
     further = [*of_pod.supplementalGroups, *([of_pod.fsGroup] if of_pod.HasField("fsGroup") else [])]
     if account is not None and of_pod.supplementalGroupsPolicy != "Strict":
-        theirs = [_number(one[2]) for one in groups if account[0] in one[3].split(",")]
-        further += [number for number in theirs if number is not None]
-    return ImageUser(uid, gid, tuple(dict.fromkeys(further)), account[5] if account and account[5] else "/")
+        further += [one.gid for one in groups if account.name in one.members and one.gid is not None]
+    return ImageUser(uid, gid, tuple(dict.fromkeys(further)), account.home if account and account.home else "/")
 
 
-def _number(text: str) -> int | None:
-    return (
-        int(text) if text.isascii() and text.isdecimal() and len(text) <= _DIGITS_MAX and int(text) <= _ID_MAX else None
-    )
+def _accounts(image: Image) -> list[ImageAccount]:
+    return parse_accounts(_read(image.root, "/etc/passwd", _FILE_BYTES_MAX))
 
 
-def _lines(root: Path, path: str, fields: int) -> Iterator[Sequence[str]]:
-    """Yield the fields of each line in a file of the image, such as /etc/passwd. The file may be missing."""
-    for line in _read(root, path, _FILE_BYTES_MAX).splitlines():
-        found = line.split(":")
-        if len(found) >= fields:
-            yield found
+def _account_of(user: str, accounts: Sequence[ImageAccount]) -> ImageAccount | None:
+    """Return the first account with this ID or name. A number is never a name."""
+    if (uid := parse_id(user)) is not None:
+        return next((one for one in accounts if one.uid == uid), None)
+    return next((one for one in accounts if user and one.name == user), None)
 
 
 def _read(root: Path, path: str, bytes_max: int) -> str:

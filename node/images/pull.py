@@ -196,7 +196,7 @@ class Puller:
         reference: str,
         secrets: Sequence[bytes],
     ) -> int:
-        """Pull from one endpoint, with the first credentials that it accepts.
+        """Pull from one endpoint, with the first credentials that succeed.
 
         A credential helper is asked last. It may be missing, slow or locked, and public images do not need it.
         """
@@ -221,15 +221,13 @@ class Puller:
             found += credentials_for_repository(f"{endpoint.url.authority}/{path}", secrets)
         found.append(auth_of(endpoint.auth) or cri.AuthConfig())
         credentials: list[cri.AuthConfig | None] = [one for one in found if one.ByteSize()]
-        refused: RegistryError | None = None
+        failures: list[RegistryError] = []
         for auth in credentials or [None]:
             try:
                 return await pull_with(auth)
             except RegistryError as error:
-                refused = error
-                if not error.is_denied:
-                    break
-        assert refused is not None
+                failures.append(error)  # a limit, a missing repository or a broken connection may concern one account
+        refused = _combined(failures)
         if refused.status not in _LOGIN_MAY_HELP:
             raise refused
         if config_error:
@@ -425,3 +423,12 @@ def _object(data: bytes, digest: str) -> dict[str, Any]:
     if not isinstance(value, dict) or not value.keys() & {"manifests", "config"}:
         raise RegistryError(f"the manifest {digest} has a form that is not supported, such as Docker's schema 1")
     return value
+
+
+def _combined(failures: Sequence[RegistryError]) -> RegistryError:
+    """Return one error with the reasons of all credentials. An answer of the registry decides its status."""
+    chosen = max(failures, key=lambda one: (one.status in _LOGIN_MAY_HELP, not one.is_unreachable))
+    reasons = "; ".join(dict.fromkeys(map(str, failures)))
+    combined = RegistryError(reasons, chosen.status, is_unreachable=chosen.is_unreachable)
+    combined.is_untrusted = chosen.is_untrusted
+    return combined

@@ -89,11 +89,6 @@ class RegistryError(QuarterdeckError):
         self.status = status
         self.is_unreachable = is_unreachable or status in _BROKEN
 
-    @property
-    def is_denied(self) -> bool:
-        """Whether other credentials could help."""
-        return self.status in (401, 403)
-
 
 class ImageSource(Protocol):
     """A place from which an image can be copied: a repository of a registry, or another node."""

@@ -74,3 +74,30 @@ def test_its_own_variables_go_before_the_defaults(root: Path) -> None:
 
 def test_an_entry_point_of_one_empty_string_is_ignored(root: Path) -> None:
     assert completed(root, Entrypoint=[""])[0].argv == ("run",)
+
+
+@pytest.mark.parametrize(
+    ("passwd", "group", "wanted", "user"),
+    [
+        ("app:x:1000:1000::/srv", "", "app", ImageUser(1000, 1000, (), "/srv")),
+        ("app:x:1000:1000", "staff:x:50", "app:staff", ImageUser(1000, 50, (), "/")),
+        ("app:x:1000", "", "app", ImageUser(1000, 0, (), "/")),
+        ("app:x:1000:none", "", "1000", ImageUser(1000, 0, (), "/")),
+        ("\n  app:x:01000:+7::/srv \r\n", " more:x:3:app \r\n#old:x:4:app", "1000", ImageUser(1000, 7, (3,), "/srv")),
+        ("app:x:5:5:a\x0cb:/srv:/bin/sh:more", "", "app", ImageUser(5, 5, (), "/srv")),
+        ("7:x:0:0::/root:", "8:x:0:", "7:8", ImageUser(7, 8, (), "/")),
+    ],
+)
+def test_hand_written_lines_are_read_as_in_containerd(
+    root: Path, passwd: str, group: str, wanted: str, user: ImageUser
+) -> None:
+    (root / "etc/passwd").write_text(passwd)
+    (root / "etc/group").write_text(group)
+    assert completed(root, User=wanted)[1] == user
+
+
+@pytest.mark.parametrize("line", ["app", "app:x::1000", "app:x:l000:1000"])
+def test_a_user_without_a_valid_id_does_not_become_root(root: Path, line: str) -> None:
+    (root / "etc/passwd").write_text(line)
+    with pytest.raises(CreateError, match="unable to find user"):
+        completed(root, User="app")

@@ -117,6 +117,24 @@ async def test_credentials_of_pull_secrets_are_sent_to_their_registry(
     assert (await node.ensure(name, "", wrong, right)).root.is_dir()
 
 
+@pytest.mark.parametrize("status", [400, 404, 429, 500])
+async def test_the_next_pull_secret_is_tried_after_any_error(node: Node, registry: FakeRegistry, status: int) -> None:
+    def refuse_first(request: web.BaseRequest) -> web.Response | None:
+        if request.headers.get("Authorization") != f"Basic {base64.b64encode(b'first:1').decode()}":
+            return None
+        answer = refusal(status, "X", "not for this account")
+        answer.headers["Retry-After"] = "3600"
+        return answer
+
+    registry.login, registry.is_basic, registry.answer = "me:2", True, refuse_first
+    registry.push("web:1")
+    name = f"{registry.address}/web:1"
+    first, wrong, right = (configuration(registry.address, login) for login in ("first:1", "me:3", "me:2"))
+    assert "not for this account" in (await refused(node, name, "", first, wrong))[1]
+    node.store = await node.restarted()
+    assert (await node.ensure(name, "", first, right)).root.is_dir()
+
+
 async def test_credentials_may_be_in_the_settings_or_the_docker_configuration(
     node: Node, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
