@@ -35,17 +35,18 @@ class AuditLog:
     """Appends lines to a file that only its owner can read. A line is on disk before the caller gets its answer."""
 
     def __init__(self, path: Path, clock: Clock) -> None:
-        self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._file = os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600), "ab")
         self._clock = clock
 
     def note(self, **fields: Any) -> None:
         """Write a line with the current time and these fields."""
         line = json.dumps({"at_ms": self._clock.wall_ms(), **fields}) + "\n"
-        os.write(self._fd, line.encode())
-        os.fdatasync(self._fd)
+        self._file.write(line.encode())
+        self._file.flush()
+        os.fdatasync(self._file.fileno())
 
     def close(self) -> None:
-        os.close(self._fd)
+        self._file.close()
 
 
 class ChaosAgentServer(ChaosAgentServicer):

@@ -15,7 +15,7 @@ the times of all failure detectors.
 - The cluster of an agent's state directory: ``lineage``.
 - Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.
 - Files and other programs: ``directories``, ``private_files``, ``atomic_files``, ``preallocation``, ``programs``,
-  ``tether``, ``restic``.
+  ``whole_writes``, ``tether``, ``restic``.
 - Users without root: ``user_namespaces``, ``subordinate_ids``.
 
 Modules whose names end in "_helper" are small programs that run in their own process.

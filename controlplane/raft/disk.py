@@ -24,6 +24,7 @@ from typing import Any, Final, Protocol
 
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.system import FULL_SYNC, is_linux, sync_to_disk
+from controlplane.base.whole_writes import write_at
 
 LOCK_NAME = "LOCK"
 #: Errors of the disk itself, which may go away. Any other error means a wrong setting.
@@ -346,7 +347,7 @@ class RealDisk:
             ) from error
         # The pid only helps people who find the directory locked. The lock itself ends with the process.
         try:
-            os.ftruncate(fd, os.write(fd, str(os.getpid()).encode("ascii")))  # in this order, it works on a full disk
+            os.ftruncate(fd, write_at(fd, str(os.getpid()).encode("ascii")))  # in this order, it works on a full disk
         except OSError as error:
             os.close(fd)
             raise _storage_error("write", str(path), error) from error

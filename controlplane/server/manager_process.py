@@ -173,8 +173,9 @@ class ManagerProcess(ManagerLink):
         """Run one process until it ends, and return the reason."""
         ours, theirs = socket.socketpair()
         folder = _MEMORY if os.access(_MEMORY, os.W_OK) else None
-        with ours, tempfile.TemporaryFile(buffering=0, dir=folder) as marks:
+        with ours, tempfile.TemporaryFile(dir=folder) as marks:
             marks.write(bytes(MARK_BYTES))  # allocate the file now: a full disk must not end the manager later
+            marks.flush()
             descriptors = [theirs.fileno(), marks.fileno()]
             command = [
                 *(sys.executable, "-m", "controlplane.manager", *self._options, "--replica-pid", str(os.getpid())),

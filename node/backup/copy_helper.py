@@ -478,8 +478,8 @@ def _set_metadata(path: str, entry: _Entry, mtime_ns: int) -> None:
 
 def _answer(**message: object) -> None:
     try:
-        with _answering:
-            os.write(1, json.dumps(message).encode() + b"\n")
+        with _answering, open(1, "wb", closefd=False) as output:
+            output.write(json.dumps(message).encode() + b"\n")
     except ConnectionError:  # the agent has ended
         os._exit(1)
 

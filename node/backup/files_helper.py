@@ -22,7 +22,8 @@ _DIG_BYTES = 1 << 30
 
 
 def _say(line: object) -> None:
-    os.write(1, f"{line}\n".encode())
+    with open(1, "wb", closefd=False) as output:
+        output.write(f"{line}\n".encode())
 
 
 def _walk(top: str) -> Iterator[tuple[str, os.stat_result]]:

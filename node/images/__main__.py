@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, Final
 import click
 
 from controlplane.base.text import printable
+from controlplane.base.whole_writes import buffer_stdout
 from node.images.archive import BROKEN, Archive, ArchivedImage, ArchiveError, DiskRoom, open_archive
 
 #: Agents never remove images whose name begins with this. See ``node.runtime.cri.images``.
@@ -97,8 +98,10 @@ def main(files: tuple[Path, ...]) -> None:
         raise click.UsageError(
             "this command writes an archive: redirect it to a file, or pipe it to `ctr images import -`"
         )
+    buffer_stdout()
     try:
         left_out = write(files, sys.stdout.buffer)
+        sys.stdout.flush()
     except OSError as error:
         raise click.ClickException(str(error)) from error
     for one in left_out:

@@ -325,7 +325,7 @@ class _Tree:
             self._places.clear()
 
     def _write(self, place: str, entry: tarfile.TarInfo, archive: tarfile.TarFile, layer: _Layer) -> None:
-        with open(os.open(place, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb", 0) as file:
+        with open(os.open(place, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
             if entry.issparse():
                 source = archive.extractfile(entry)
                 assert source is not None

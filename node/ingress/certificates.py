@@ -113,7 +113,8 @@ def _context_of(certificate: bytes, key: bytes) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols(["http/1.1"])
-    with open(memfd_create("certificate"), "wb", buffering=0) as file:  # OpenSSL reads keys only from files
+    with open(memfd_create("certificate"), "wb") as file:  # OpenSSL reads keys only from files
         file.write(certificate + b"\n" + key)
+        file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=b"")  # None would ask at the terminal
     return context

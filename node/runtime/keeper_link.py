@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
+from controlplane.base.whole_writes import write_at
 from node.runtime import kernel, procs
 from node.runtime.keeper import EXIT_BYTES
 from node.runtime.mounts import memory_file, packed, python_environment
@@ -99,7 +100,7 @@ class KeeperLink:
                 files.append(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
                 opened.callback(os.close, files[-1])
                 fcntl.flock(files[-1], fcntl.LOCK_EX)
-                os.write(files[-1], b" " * EXIT_BYTES)
+                write_at(files[-1], b" " * EXIT_BYTES)
             finally:  # the process must be reaped in any case
                 self._send(b"keep", packed([str(pid), memory_group]), files)
 

@@ -21,6 +21,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.whole_writes import write_at
+
 __all__ = ["LogTimes", "time_text", "times_file"]
 
 _RECORD: Final = struct.Struct("<qq")
@@ -94,7 +96,7 @@ class LogTimes:
         first = max(self._index_of(self.base - kept) - 1, 0)  # the mark before says where the oldest one starts
         marks = self._read(first + 1, self._count - first)
         if self._descriptor >= 0:
-            os.ftruncate(self._descriptor, os.pwrite(self._descriptor, _RECORD.pack(self.base, flags) + marks, 0))
+            os.ftruncate(self._descriptor, write_at(self._descriptor, _RECORD.pack(self.base, flags) + marks))
 
     def _index_of(self, position: int) -> int:
         """Return the index of the mark that covers the byte at a position."""

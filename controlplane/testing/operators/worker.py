@@ -72,7 +72,8 @@ def _kill_descendants() -> None:
 
 
 def _say(message: dict[str, str]) -> None:
-    os.write(sys.stdout.fileno(), json_line(message))
+    with open(sys.stdout.fileno(), "wb", closefd=False) as output:
+        output.write(json_line(message))
 
 
 async def _warm_up(setup: OperatorSetup, folder: Path) -> None:

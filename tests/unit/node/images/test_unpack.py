@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 import os
+import resource
 import stat
 import tarfile
 from functools import partial
@@ -213,3 +214,13 @@ def test_directories_keep_their_times(tmp_path: Path) -> None:
     root = unpacked(tmp_path, written.getvalue())
     assert [(root / name).stat().st_mtime for name in ("dir", "dir/in", "dir/in/file")] == [1000, 2000, 3000]
     assert (outside / "in").stat().st_mtime == 5, "a link that came later is not followed"
+
+
+def test_a_file_that_the_disk_cuts_short_fails_the_unpacking(tmp_path: Path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, limits[1]))
+    try:
+        with pytest.raises((OSError, ArchiveError), match="File too large"):
+            unpacked(tmp_path, tar({"program": bytes(100_010)}))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
