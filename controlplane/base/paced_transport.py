@@ -67,6 +67,8 @@ class PacedTransport:
         is_serving: whether a handler works on a request of HTTP/1.
         is_upgraded: the peer may send at any time, for example a ping, while the end of the data still waits in a
             proxy. So the connection stays half-closed until the peer closes it too.
+        peer_acknowledges: the peer answers data with window updates, as in HTTP/2. While they arrive, the end of the
+            data may still wait in a proxy, so a closing connection stays half-closed.
     """
 
     def __init__(
@@ -89,6 +91,9 @@ class PacedTransport:
         self.is_waiting = self.is_upgraded = self.is_serving = False
         #: The bytes that waited for the peer at the last look, while the connection was closing.
         self._last_unsent = -1
+        self.peer_acknowledges = False
+        #: When the last data was given to the socket, and when the peer has last sent something since.
+        self._shut_down_s = self._heard_s = float("-inf")
         self._port = port
         self._scheduler = scheduler
         self._protocol: asyncio.Protocol | None = None
@@ -155,7 +160,13 @@ class PacedTransport:
 
     def is_in_use(self) -> bool:
         """Whether the connection is open, or its peer still has data to get."""
-        return not self.is_closing() or self.is_upgraded or unsent_bytes(self) > 1  # FIN counts as a byte
+        if not self.is_closing() or self.is_upgraded or self._is_acknowledging(SOCKET_CLOCK.monotonic()):
+            return True
+        return unsent_bytes(self) > 1  # FIN counts as a byte
+
+    def _is_acknowledging(self, now_s: float) -> bool:
+        is_recent = now_s < min(self._heard_s + _LINGER_S, self._shut_down_s + STALLED_S_MAX)
+        return self.peer_acknowledges and is_recent
 
     def is_closing(self) -> bool:
         return self._is_closing
@@ -234,7 +245,7 @@ class PacedTransport:
         if self._is_closing and (unsent := unsent_bytes(self)) != self._last_unsent:
             self._last_unsent = unsent
             self.deadline_s = SOCKET_CLOCK.monotonic() + (STALLED_S_MAX if unsent or self.is_upgraded else _LINGER_S)
-        return self.deadline_s is not None and self.deadline_s < now_s
+        return self.deadline_s is not None and self.deadline_s < now_s and not self._is_acknowledging(now_s)
 
     def held_bytes(self) -> int:
         """Return the bytes that this connection and its protocol buffer."""
@@ -477,9 +488,10 @@ class PacedTransport:
     # -- closing
 
     def _shut_down(self) -> None:
-        """Close the connection after its last data. If the peer may still send, let it close first, because data
-        that arrives at a closed socket resets the connection, and the end of the answer would be lost."""
-        if (self.tls is None and not self.is_upgraded) or self._protocol is None:
+        """Close the connection after its last data. Let the peer close first, because it may still send, for
+        example a window update or its next request. Data that arrives at a closed socket resets the connection, and the
+        end of the answer would be lost."""
+        if self._protocol is None:
             self._end(None)
             return
         try:
@@ -490,6 +502,7 @@ class PacedTransport:
                 self._send_tls_messages()
             if not self._buffered:
                 self.socket.shutdown(socket.SHUT_WR)
+                self._shut_down_s = self._heard_s = SOCKET_CLOCK.monotonic()
         except OSError:  # the peer has closed already
             self._end(None)
             return
@@ -498,7 +511,10 @@ class PacedTransport:
             self._ask()
 
     def _discard(self) -> None:
-        if self._is_readable and not self._is_closed and self._receive(_READ_BYTES) == b"":
+        data = self._receive(_READ_BYTES) if self._is_readable and not self._is_closed else None
+        if data:
+            self._heard_s = SOCKET_CLOCK.monotonic()
+        elif data is not None:
             self._is_readable = False
             if not self._buffered:
                 self._end(None)

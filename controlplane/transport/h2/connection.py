@@ -251,6 +251,7 @@ class Connection(StreamConnection):
         self._paced = transport.get_extra_info(PACED)
         if self._paced is not None:
             self._paced.buffers = self
+            self._paced.peer_acknowledges = True
         self.share = self._server.shares.join(self.peer if self._paced is None else self._paced.caller.name)
         if self._server.http1 is not None:
             self._streams_max = min(self._streams_max, _HTTP_STREAMS_MAX)
