@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -26,8 +25,7 @@ from controlplane.network.serving_link import ReportSender
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
 from node.ingress.watch import IngressWatch
 from node.proxy.follower import ServiceProxy
-from node.proxy.taken_ports import is_taken
-from node.proxy.tcp import bound_socket
+from node.proxy.shared_ports import is_served
 
 __all__ = ["AddressReporter", "own_networks"]
 
@@ -155,9 +153,7 @@ def own_networks() -> list[str]:
 
 
 def _ingress_listens(ip: str) -> bool:
-    """Whether a program listens at the port and shares it, as the Ingress server does and other programs do not."""
     try:
-        bound_socket(socket.SOCK_STREAM, ip, HTTP_PORT, shared=True, anywhere=True).close()
-    except OSError:
+        return is_served(ip, HTTP_PORT)
+    except OSError:  # without a file descriptor for the question, another machine should get the address
         return False
-    return is_taken(ip, HTTP_PORT, "TCP")

@@ -153,6 +153,11 @@ class Listener:
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
 
+    @property
+    def sockets(self) -> Sequence[socket.socket]:
+        """The listening sockets."""
+        return self._sockets
+
     def listen(self, host: str, port: int) -> None:
         """Bind the port and accept connections. Raises OSError, like :func:`bind`."""
         self.start(bind(host, port))

@@ -11,9 +11,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-__all__ = ["unsent_bytes", "while_progressing"]
+__all__ = ["unsent_bytes", "wait_until_sent", "while_progressing"]
 
 _LOOKS: Final = 10
+#: The first and the longest pause between two looks at a socket.
+_PAUSE_S, _PAUSE_S_MAX = 0.001, 0.1
 
 
 def unsent_bytes(transport: Any) -> int:
@@ -25,6 +27,19 @@ def unsent_bytes(transport: Any) -> int:
         except (OSError, ValueError):
             pass  # the socket is closed, or the system is not Linux
     return size
+
+
+async def wait_until_sent(transport: Any, limit_s: float) -> None:
+    """Return when the peer's machine has acknowledged all data, or when the transport is closed.
+
+    Raises:
+        TimeoutError: the peer has taken nothing for ``limit_s``.
+    """
+    pause_s = _PAUSE_S
+    async with while_progressing(lambda: unsent_bytes(transport), limit_s):
+        while not transport.is_closing() and unsent_bytes(transport) > 1:  # FIN counts as a byte
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
 
 @asynccontextmanager

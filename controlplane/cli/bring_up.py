@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from controlplane.cli.common import err
 from controlplane.cli.rejoin import wait_members
 from controlplane.cli.waiting import POLL_S, Waiter, wait_nodes
 from controlplane.client import GrpcClient
-from controlplane.local import hints, pods
+from controlplane.local import hints, pods, ports
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.losses import begin_empty, refuse_founding
 from controlplane.local.old_processes import refuse_old_processes
@@ -118,7 +119,10 @@ async def bring_up(
         raise ProcessError("a cluster is brought up from a task")
     for signum in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signum, task.cancel)
+    reservation = ExitStack()
     try:
+        if not before:
+            reservation.enter_context(ports.reserving(cluster.spec.port_base))
         cluster.check_ports()
         for name in cluster.names:
             cluster.start(name)
@@ -137,6 +141,7 @@ async def bring_up(
             _forget(cluster, whole=not before_us)
         raise
     finally:
+        reservation.close()
         for signum in (signal.SIGINT, signal.SIGTERM):
             loop.remove_signal_handler(signum)
     return cluster

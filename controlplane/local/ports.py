@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.system import is_linux
 
-__all__ = ["free_port", "is_free"]
+__all__ = ["free_port", "is_free", "reserving"]
 
 #: The Linux socket option for binding an address that the machine does not have.
 _IP_FREEBIND = 15
@@ -24,6 +27,25 @@ def is_free(address: str) -> bool:
         except OSError:
             return False
     return True
+
+
+@contextmanager
+def reserving(port_base: int) -> Iterator[None]:
+    """Keep other clusters with this port base from starting during the block. Two clusters that start at the same
+    moment would both find the ports free, and each would get some. The lock is the UDP port with that number.
+
+    Raises:
+        ConfigError: the port base is reserved.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lock:
+        try:
+            lock.bind(("127.0.0.1", port_base))
+        except OSError as error:
+            raise ConfigError(
+                f"cannot reserve 127.0.0.1:{port_base}/UDP: {error.strerror}. Another cluster may be starting on the "
+                "same ports: stop it, or choose another port base"
+            ) from error
+        yield
 
 
 def free_port() -> int:

@@ -232,7 +232,7 @@ class Exchange:
 
         async def to_backend() -> None:
             while data := await client.receive():
-                await connection.send(data)
+                await _try_send(connection, data)  # the end of the endpoint's data may still be on its way
 
         async def to_client() -> None:
             while data := await connection.receive():

@@ -8,6 +8,7 @@ import re
 import socket
 from collections import Counter
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from itertools import product
 from string import punctuation
@@ -26,6 +27,7 @@ from controlplane.base.http_forwarding import READ_BYTES
 from controlplane.base.listener import Listener
 from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
+from controlplane.base.slow_readers import wait_until_sent
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
@@ -34,14 +36,15 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
 from node.ingress.connections import has_clear_framing
+from node.ingress.exchange import SentResponse
 from node.ingress.forward import IDLE_S, IngressForwarder
 from node.ingress.headers import headers_for_backend, is_https, path_of
 from node.ingress.metrics import CountedRequest, IngressMetrics
 from node.ingress.policies import IngressPolicies, IngressPolicy
 from node.ingress.routes import IngressRoute, IngressRoutes
 from node.ingress.watch import IngressWatch
+from node.proxy.shared_ports import listening_socket, why_contested
 from node.proxy.silence import SilentMachines
-from node.proxy.tcp import BACKLOG, bound_socket
 
 __all__ = ["IngressServer"]
 
@@ -192,6 +195,7 @@ class IngressServer:
                 await wait_event(self._certificates.loaded, self._clock, _RETRY_S)
                 for ip, scheme in missing:
                     self._open_port(ip, scheme)
+            self._review_ports()
             await self._clock.sleep(_GATHER_S)
             await wait_event(self._changed, self._clock, _RETRY_S)
 
@@ -216,7 +220,7 @@ class IngressServer:
     def _open_port(self, ip: str, scheme: str) -> None:
         port = self._ports[scheme]
         try:
-            listening = _listen(ip, port)
+            listening = listening_socket(socket.SOCK_STREAM, ip, port, anywhere=True)
         except OSError as error:
             self._tell_all("ListenFailed", f"cannot listen on {ip}:{port}: {error.strerror or error}")
             return
@@ -235,6 +239,15 @@ class IngressServer:
         if (moved := on_host(ip, port)[1]) != port:
             self._tell_all("PortMoved", f"port {port} needs root, so clients connect to {ip}:{moved}")
 
+    def _review_ports(self) -> None:
+        """Report the programs that have begun to listen on our ports."""
+        for listening in (one for listener in self._listeners.values() for one in listener.sockets):
+            try:
+                if why := why_contested(listening):
+                    self._tell_all("PortContested", why)
+            except OSError as error:  # for example, clients have taken all file descriptors
+                log.warning("event=port_not_reviewed reason=%s", error)
+
     async def _close_ports(self, keep: Collection[tuple[str, str]] = ()) -> None:
         if not keep:
             self.listening.clear()
@@ -246,15 +259,16 @@ class IngressServer:
             self._events.event(ingress, "Warning", reason, message)
 
 
-def _listen(ip: str, port: int) -> socket.socket:
-    """Open a port that the servers of other agents of this machine can share. Raises OSError."""
-    listening = bound_socket(socket.SOCK_STREAM, ip, port, shared=True, anywhere=True)
-    try:
-        listening.listen(BACKLOG)
-    except OSError:
-        listening.close()
-        raise
-    return listening
+async def _answer_whole(server: IngressServer, request: web.BaseRequest) -> web.StreamResponse:
+    """Answer a request. If the connection closes then, first wait until the client has the answer. The client may still
+    send, and data that arrives at a closed socket resets the connection."""
+    response = await server.answer(request)
+    if isinstance(response, SentResponse) and not response.keep_alive and (transport := request.transport) is not None:
+        with suppress(OSError):  # the client has left, or has stopped reading
+            if transport.can_write_eof() and not transport.is_closing():
+                transport.write_eof()
+            await wait_until_sent(transport, IDLE_S)
+    return response
 
 
 class _RequestParser(HttpRequestParserPy):
@@ -278,7 +292,7 @@ class _LimitedServer(web.Server):
 
     def __init__(self, server: IngressServer) -> None:
         super().__init__(
-            server.answer,
+            partial(_answer_whole, server),
             handler_cancellation=True,
             access_log=None,
             logger=_protocol_log,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import ClassVar, Final, Protocol
 
@@ -34,6 +34,8 @@ from node.proxy.table import (
     is_port_of_api,
     service_key,
 )
+from node.proxy.tcp import TcpFrontend
+from node.proxy.udp import UdpFrontend
 
 __all__ = ["Reporter", "ServiceProxy"]
 
@@ -96,7 +98,8 @@ class ServiceProxy(ABC):
         self._changed: set[str] = set()
         self._dirty = asyncio.Event()
         self._serving = asyncio.Event()
-        self._health_checks = HealthChecks(self._table.place.ip)
+        self._health_checks = HealthChecks(self._table.place.ip, self._warn)
+        self._reviewed_s = clock.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
         self._on_sync: list[Callable[[], None]] = []
 
@@ -151,6 +154,10 @@ class ServiceProxy(ABC):
     @abstractmethod
     async def close(self) -> None:
         """Stop serving all frontends."""
+
+    @abstractmethod
+    def _listeners(self) -> Mapping[Frontend, TcpFrontend | UdpFrontend]:
+        """Return the frontends that this process forwards itself."""
 
     # -- lookups -------------------------------------------------------------------------------------------------------
 
@@ -236,18 +243,34 @@ class ServiceProxy(ABC):
                     with metrics.SYNC_SECONDS.time():
                         done = await self.sync(frontends)
                 frontends = set()
+                await self._review_ports()
             except Exception:  # an error with one Service must not stop the others
                 log.exception("event=sync-failed")
                 done = False
             self._serving.set()
             for listener in self._on_sync:
                 listener()
-            await wait_event(self._dirty, self._clock, _LOOK_S if done else _RETRY_S)
+            await wait_event(self._dirty, self._clock, _LOOK_S if done and self._health_checks.are_open else _RETRY_S)
+
+    async def _review_ports(self) -> None:
+        """Report the programs that have begun to listen on our ports."""
+        if self._clock.monotonic() - self._reviewed_s < _LOOK_S / 2:
+            return
+        self._reviewed_s = self._clock.monotonic()
+        self._health_checks.review()
+        for frontend, listener in list(self._listeners().items()):
+            if (why := listener.why_contested()) and (port := self._table.get(frontend)) is not None:
+                self._warn(f"{port.namespace}/{port.service}", "PortContested", why)
+            await asyncio.sleep(0)
+
+    def _warn(self, key: str, reason: str, message: str) -> None:
+        namespace, name = split_key(key)
+        if (service := self._services.get(name, namespace)) is not None:
+            self._report(service, reason, message)
 
     async def _take_changes(self) -> set[Frontend]:
         """Return the frontends of all Services that have changed since the last call."""
-        if not self._changed:
-            await self._health_checks.open_missing()
+        await self._health_checks.open_missing()
         changed, self._changed = self._changed, set()
         frontends: set[Frontend] = set()
         for key in changed:

@@ -10,9 +10,10 @@ import asyncio
 import json
 import logging
 import socket
+from collections.abc import Callable
 from typing import Final
 
-from node.proxy.tcp import bound_socket
+from node.proxy.shared_ports import listening_socket, why_contested
 
 __all__ = ["HealthChecks"]
 
@@ -28,14 +29,23 @@ class HealthChecks:
 
     Args:
         ip: the node's address; empty: no ports are opened.
+        warn: is called with a Service's key, a reason and a message if another program has the port.
     """
 
-    def __init__(self, ip: str) -> None:
+    def __init__(self, ip: str, warn: Callable[[str, str, str], None] = lambda *_: None) -> None:
         self._ip = ip
+        self._warn = warn
         #: The port and the number of local endpoints by Service (``namespace/name``).
         self._there: dict[str, tuple[int, int]] = {}
-        self._servers: dict[str, asyncio.Server] = {}
+        self._servers: dict[str, tuple[asyncio.Server, socket.socket]] = {}
+        #: The last reported failure of each Service whose port is not open.
+        self._refused: dict[str, str] = {}
         self._connections = 0
+
+    @property
+    def are_open(self) -> bool:
+        """Whether all wanted ports are open."""
+        return not self._refused
 
     async def update(self, key: str, port: int, endpoints: int) -> None:
         """Set the port of a Service, and its number of endpoints on this node. Port 0: the Service has no such port."""
@@ -45,8 +55,9 @@ class HealthChecks:
             self._there[key] = port, endpoints
         else:
             self._there.pop(key, None)
+            self._refused.pop(key, None)
         if before != wanted and (old := self._servers.pop(key, None)) is not None:
-            old.close()
+            old[0].close()
         if wanted and key not in self._servers:
             await self._open(key, port)
 
@@ -56,11 +67,18 @@ class HealthChecks:
             if key not in self._servers:
                 await self._open(key, port)
 
+    def review(self) -> None:
+        """Report the programs that have begun to listen on these ports. Raises OSError."""
+        for key, (_, sock) in self._servers.items():
+            if why := why_contested(sock):
+                self._warn(key, "PortContested", why)
+
     async def stop(self) -> None:
         """Close all ports."""
         servers, self._servers = self._servers, {}
         self._there.clear()
-        for server in servers.values():
+        self._refused.clear()
+        for server, _ in servers.values():
             server.close()
 
     async def _open(self, key: str, port: int) -> None:
@@ -68,14 +86,20 @@ class HealthChecks:
             await self._answer(key, reader, writer)
 
         try:
-            sock = bound_socket(socket.SOCK_STREAM, self._ip, port, shared=True)
+            sock = listening_socket(socket.SOCK_STREAM, self._ip, port)
             try:
-                self._servers[key] = await asyncio.start_server(answer, sock=sock, limit=_REQUEST_BYTES_MAX)
+                self._servers[key] = await asyncio.start_server(answer, sock=sock, limit=_REQUEST_BYTES_MAX), sock
             except OSError:
                 sock.close()
                 raise
         except OSError as error:
-            log.warning("event=no-health-check service=%s port=%d reason=%s", key, port, error.strerror or error)
+            why = f"cannot listen on {self._ip}:{port}/TCP for health checks: {error.strerror or error}"
+            if self._refused.get(key) != why:
+                log.warning("event=no-health-check service=%s port=%d reason=%s", key, port, error.strerror or error)
+                self._warn(key, "ListenFailed", why)
+            self._refused[key] = why
+        else:
+            self._refused.pop(key, None)
 
     async def _answer(self, key: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._connections += 1

@@ -20,7 +20,7 @@ import logging
 import os
 import shutil
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
@@ -156,6 +156,9 @@ class NftablesProxy(ServiceProxy):
         self._made_for = None
         self._there.clear()
         await self._nft(nft_rules.remove_table(self.table))
+
+    def _listeners(self) -> Mapping[Frontend, TcpFrontend]:
+        return self._relays
 
     async def _relay(self, frontend: Frontend, port: ServicePort | None) -> bool:
         """Start or stop forwarding a frontend in this process, depending on its endpoints. Return whether this process

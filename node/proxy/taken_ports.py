@@ -6,10 +6,9 @@ import errno
 import socket
 from typing import Final
 
-from node.proxy.tcp import IP_FREEBIND
+__all__ = ["IP_FREEBIND", "is_taken"]
 
-__all__ = ["is_taken"]
-
+IP_FREEBIND: Final = 15
 _KINDS: Final = {"TCP": socket.SOCK_STREAM, "UDP": socket.SOCK_DGRAM}
 
 

@@ -21,15 +21,14 @@ from controlplane.kube.api_service import NAME, NAMESPACE
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.handshakes import first_to_answer, peek_hello
+from node.proxy.shared_ports import BACKLOG, listening_socket, why_contested
 
-__all__ = ["Interceptor", "RelaySide", "TcpFrontend", "bound_socket"]
+__all__ = ["Interceptor", "RelaySide", "TcpFrontend"]
 
 log = logging.getLogger("quarterdeck.proxy")
 
 _API = f"{NAMESPACE}/{NAME}"
 CONNECT_TIMEOUT_S = 1.0
-BACKLOG = 1024
-IP_FREEBIND = 15
 #: The maximum number of connections of one frontend. Further connections are reset.
 CONNECTIONS_MAX = 4096
 _ACCEPT_RETRY_S = 0.1
@@ -37,26 +36,6 @@ _ACCEPTS_PER_TURN = 64
 _DRAIN_STEP_S = 0.01
 #: With this option, closing a socket sends a reset.
 _NO_LINGER = struct.pack("ii", 1, 0)
-
-
-def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool, anywhere: bool = False) -> socket.socket:
-    """Return a socket that is bound to an address. If ``shared``, other agents of this host can bind the same address.
-    If ``anywhere``, the address need not belong to this machine yet, because it may move here.
-
-    Raises:
-        OSError: the address cannot be bound (PermissionError: the port needs privileges).
-    """
-    sock = socket.socket(socket.AF_INET, kind)
-    try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
-        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, anywhere)
-        sock.setblocking(False)
-        sock.bind(on_host(ip, port))
-    except OSError:
-        sock.close()
-        raise
-    return sock
 
 
 class Interceptor(Protocol):
@@ -97,15 +76,14 @@ class TcpFrontend:
         return self._listener is None
 
     async def start(self) -> None:
-        """Bind the address and accept connections. Raises OSError, like :func:`bound_socket`."""
-        listener = bound_socket(socket.SOCK_STREAM, *self._address, shared=self._shared, anywhere=self._anywhere)
-        try:
-            listener.listen(BACKLOG)
-        except OSError:
-            listener.close()
-            raise
+        """Bind the address and accept connections. Raises OSError, like ``listening_socket``."""
+        listener = listening_socket(socket.SOCK_STREAM, *self._address, shared=self._shared, anywhere=self._anywhere)
         self._listener = listener
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
+
+    def why_contested(self) -> str:
+        """See ``shared_ports.why_contested``."""
+        return "" if self._listener is None else why_contested(self._listener)
 
     async def rest(self) -> None:
         """Stop accepting connections until the next :meth:`start`. Accepted connections continue with their

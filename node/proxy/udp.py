@@ -15,7 +15,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
-from node.proxy.tcp import bound_socket
+from node.proxy.shared_ports import listening_socket, why_contested
 
 __all__ = ["UdpFrontend"]
 
@@ -36,6 +36,7 @@ class UdpFrontend:
         self._shared = shared
         self._address = (ip, port)
         self._clock = clock
+        self._socket: socket.socket | None = None
         self._transport: asyncio.DatagramTransport | None = None
         self._sessions: dict[Address, _Session] = {}
         self._waiting: dict[Address, list[bytes]] = {}
@@ -47,15 +48,20 @@ class UdpFrontend:
         return self._transport is None
 
     async def start(self) -> None:
-        """Bind the address and accept datagrams. Raises OSError, like ``bound_socket``."""
-        sock = bound_socket(socket.SOCK_DGRAM, *self._address, shared=self._shared, anywhere=self._anywhere)
+        """Bind the address and accept datagrams. Raises OSError, like ``listening_socket``."""
+        sock = listening_socket(socket.SOCK_DGRAM, *self._address, shared=self._shared, anywhere=self._anywhere)
         loop = asyncio.get_running_loop()
         try:
             self._transport, _ = await loop.create_datagram_endpoint(lambda: _Front(self), sock=sock)
         except OSError:
             sock.close()
             raise
+        self._socket = sock
         self._spawn(self._expire())
+
+    def why_contested(self) -> str:
+        """See ``shared_ports.why_contested``."""
+        return "" if self._socket is None or self.resting else why_contested(self._socket)
 
     async def stop(self, drain_s: float = 0.0) -> None:
         """Close all sockets. ``drain_s`` has no effect, because there are no connections to finish."""

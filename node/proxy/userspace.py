@@ -1,8 +1,8 @@
 """The userspace proxy. It has one listener for each Service address, and updates them after changes of Services and
 EndpointSlices.
 
-Each agent serves all Service addresses. Agents on one host bind the same addresses with SO_REUSEPORT, and the kernel
-distributes connections over them. When an agent ends, only its own listeners are closed.
+Each agent serves all Service addresses. A cluster's agents on one host bind the same addresses (``shared_ports``), and
+the kernel distributes connections over them. When an agent ends, only its own listeners are closed.
 
 A listener exists as long as a Service claims the address and this node serves it. Other changes of endpoints do not
 affect the listener. If a port cannot be bound, the Service gets an event, and the proxy tries again every few seconds.
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+from collections.abc import Mapping
 
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
@@ -75,6 +76,9 @@ class UserspaceProxy(ServiceProxy):
             if wanted is not None and isinstance(running := self._frontends.get(frontend), TcpFrontend):
                 running.service, running.interceptor = f"{wanted.namespace}/{wanted.service}", self._interceptor
         return not self._refused
+
+    def _listeners(self) -> Mapping[Frontend, TcpFrontend | UdpFrontend]:
+        return self._frontends
 
     async def close(self) -> None:
         """Close all listeners. Close each connection when it has ended, or after the time to drain."""

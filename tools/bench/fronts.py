@@ -113,7 +113,9 @@ async def _native(port: int) -> None:
 _SERVERS: Final[dict[str, Callable[[int], None]]] = {
     "h2": lambda port: uvloop.run(_ours("h2", port)),
     "grpcio": lambda port: uvloop.run(_ours("grpcio", port)),
-    "grpcio-sync": lambda port: _serve_threads(grpc.server(futures.ThreadPoolExecutor(_THREADS)), port),
+    "grpcio-sync": lambda port: _serve_threads(
+        grpc.server(futures.ThreadPoolExecutor(_THREADS), options=[("grpc.so_reuseport", 0)]), port
+    ),
     "native": lambda port: uvloop.run(_native(port)),
 }
 

@@ -6,7 +6,8 @@ import socket
 
 import pytest
 
-from controlplane.local.ports import free_port, is_free
+from controlplane.base.errors import ConfigError
+from controlplane.local.ports import free_port, is_free, reserving
 
 
 def test_a_port_is_free_unless_a_program_listens_on_it() -> None:
@@ -26,3 +27,11 @@ def test_a_free_port_is_reserved_for_a_server() -> None:
 
 def test_a_port_is_free_on_an_address_that_the_machine_gets_later() -> None:
     assert is_free(f"192.0.2.7:{free_port()}")
+
+
+def test_two_clusters_cannot_start_on_one_port_base_at_once() -> None:
+    base = free_port()
+    with reserving(base), pytest.raises(ConfigError, match=f"127.0.0.1:{base}.*Another cluster"), reserving(base):
+        pass
+    with reserving(base):
+        pass
