@@ -32,6 +32,7 @@ from controlplane.base.identity import node
 from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
+from controlplane.base.whole_writes import write_at
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
@@ -558,7 +559,7 @@ class Agent:
     def _record_boot_id(self, boot_id: str) -> None:
         """Let the machine's command announce a restart in this agent's name. Empty: no pods will be left to keep."""
         try:
-            os.ftruncate(self._lock_fd, os.pwrite(self._lock_fd, boot_id.encode(), 0))
+            os.ftruncate(self._lock_fd, write_at(self._lock_fd, boot_id.encode()))
         except OSError as error:  # the agent must also run on a full disk
             log.warning("event=boot_id_not_recorded reason=%s", error)
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import click
 
+from controlplane.base.whole_writes import buffer_stdout
 from controlplane.cli.lazy import LazyGroup
 from controlplane.cli.options import offer_namespaces
 
@@ -181,6 +182,7 @@ def main() -> None:
     time of a short command.
     """
     code = 0
+    buffer_stdout()
     _speak_utf8()
     # grpc reads this variable when it is imported. It would log each failed connection attempt, and hide the messages
     # of the command.
