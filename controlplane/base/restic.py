@@ -19,8 +19,8 @@ from typing import Any, Final, TypeVar
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
-from controlplane.base.restic_location import prepared, repository_in
-from controlplane.base.restic_watch import ABANDONED_LOCK_S, ResticWatch
+from controlplane.base.restic_location import prepared, repository_in, with_actual_region
+from controlplane.base.restic_watch import ABANDONED_LOCK_S, STALE_LOCK_S, ResticWatch, names_other_program
 from controlplane.base.tether import TetheredProgram, tethered
 
 __all__ = ["INSTALL_HINT", "Restic", "ResticError", "ResticSnapshot", "repository_in"]
@@ -37,8 +37,6 @@ _LOCKED: Final = re.compile(r"already locked (exclusively )?by PID \d+ on (\S*).
 _AGE: Final = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?([\d.]+)s")
 #: A line of progress, after the elapsed time.
 _STEP: Final = re.compile(rb"\[[\d:]+\] +(.{1,100})\n")
-#: ``restic unlock`` removes every lock of this age.
-_STALE_LOCK_S: Final = 1800
 #: Given the whole id of a missing snapshot, restic retries for a minute. Given a prefix, it fails at once.
 _PREFIX: Final = 32
 _MESSAGE_MAX: Final = 500
@@ -111,7 +109,8 @@ class Restic:
         if self.cache is not None:
             _repair_cache(self.cache)
         cache = ["--no-cache"] if self.cache is None else ["--cache-dir", str(self.cache)]
-        with prepared(self.environment) as (variables, extra_arguments):
+        environment = await asyncio.to_thread(with_actual_region, self.location, self.environment)
+        with prepared(environment) as (variables, extra_arguments):
             argv = ["restic", *cache, *extra_arguments, *arguments]
             async with tethered(argv, env=env | variables, cwd=cwd, prefix=self.as_root) as program:
                 yield program
@@ -145,7 +144,7 @@ class Restic:
     def _locked(self, host: str, age: str, *, is_exclusive: bool) -> ResticError:
         parts = _AGE.fullmatch(age)
         age_s = 3600 * int(parts[1] or 0) + 60 * int(parts[2] or 0) + float(parts[3]) if parts else 0
-        left_s = (ABANDONED_LOCK_S if is_exclusive else _STALE_LOCK_S) - age_s
+        left_s = (ABANDONED_LOCK_S if is_exclusive else STALE_LOCK_S) - age_s
         error = _LockedError(
             f"{self.location} is already locked by restic on {host[:64]}; if that machine is lost, an attempt after "
             f"{max(0, left_s):.0f} s removes the lock"
@@ -163,21 +162,35 @@ class Restic:
 
     async def run(self, verb: str, *arguments: str, progress: Callable[[str], object] = _ignore) -> str:
         """Run a command, and return the last mebibyte of its output. ``progress`` receives a new text whenever restic
-        has advanced."""
+        has advanced.
 
-        async def attempt() -> str:
-            output = b""
-            async with self._watched(verb, *arguments, progress=progress) as (program, watch):
-                while part := await program.output.read(MIB):
-                    output = (output + part)[-MIB:]
-                    if steps := _STEP.findall(part):
-                        watch.step = " ".join(steps[-1].decode(errors="replace").split())
-                code = await program.wait()
-            if code != 0:
-                raise self._failure(verb, program)
-            return output.decode(errors="replace")
+        A plain ``unlock`` does nothing while it would send a signal to another program.
+        """
+        if (verb, *arguments) == ("unlock",) and await self._has_reused_pid():
+            return ""
+        return await self._unlocking(lambda: self._run_once(verb, *arguments, progress=progress))
 
-        return await self._unlocking(attempt)
+    async def _run_once(self, verb: str, *arguments: str, progress: Callable[[str], object] = _ignore) -> str:
+        output = b""
+        async with self._watched(verb, *arguments, progress=progress) as (program, watch):
+            while part := await program.output.read(MIB):
+                output = (output + part)[-MIB:]
+                if steps := _STEP.findall(part):
+                    watch.step = " ".join(steps[-1].decode(errors="replace").split())
+            code = await program.wait()
+        if code != 0:
+            raise self._failure(verb, program)
+        return output.decode(errors="replace")
+
+    async def _has_reused_pid(self) -> bool:
+        for lock_id in (await self._run_once("list", "--no-lock", "locks")).split():
+            try:
+                lock = await self._run_once("cat", "--no-lock", "lock", lock_id)
+            except ResticError:
+                continue  # the lock is gone or damaged, so `unlock` skips it too
+            if names_other_program(lock, self.clock.wall_ms()):
+                return True
+        return False
 
     async def keeps_holes(self) -> bool:
         """Whether this release can restore sparse files. Release 0.14 fills their holes with zeros."""

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import http.client
+import logging
 import os
+import ssl
 import tempfile
+import urllib.error
+import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
@@ -11,11 +16,23 @@ from urllib.parse import parse_qsl, urlsplit
 
 from controlplane.base.errors import ConfigError
 
-__all__ = ["AUTHORITIES", "endpoint_in", "ignores_endpoints", "prepared", "region_in", "repository_in"]
+__all__ = [
+    "AUTHORITIES",
+    "endpoint_in",
+    "ignores_endpoints",
+    "prepared",
+    "region_in",
+    "repository_in",
+    "with_actual_region",
+]
+
+log = logging.getLogger("quarterdeck.backup")
 
 #: The variable with the certificates of a bucket's private authority. A path would exist on only one machine.
 AUTHORITIES: Final = "QUARTERDECK_BUCKET_AUTHORITIES"
 _FOLDER: Final = "volumes"
+_REGION: Final = "AWS_DEFAULT_REGION"
+_ASK_S: Final = 5.0
 
 
 def ignores_endpoints(environment: Mapping[str, str]) -> bool:
@@ -47,8 +64,32 @@ def repository_in(place: str, environment: Mapping[str, str]) -> tuple[str, dict
     endpoint = endpoint_in(environment, place) or "s3.amazonaws.com"
     variables = {name: value for name, value in environment.items() if name.startswith(("AWS_", AUTHORITIES))}
     if region := region_in(environment, place):
-        variables["AWS_DEFAULT_REGION"] = region
+        variables[_REGION] = region
     return f"s3:{endpoint.rstrip('/')}/{url.netloc}{url.path.rstrip('/')}/{_FOLDER}", variables
+
+
+def with_actual_region(location: str, environment: Mapping[str, str]) -> Mapping[str, str]:
+    """Replace the region in restic's variables with the one that the bucket names. Blocks.
+
+    s3fs follows a bucket to its region, but restic does so only if it is given none. Some stores need one. Like AWS's
+    libraries, this function reads the answer to an anonymous request, which has the region even if it is a refusal.
+    """
+    if not (location.startswith("s3:") and environment.get(_REGION)):
+        return environment
+    address = location.removeprefix("s3:")
+    url = urlsplit(address if address.startswith(("http://", "https://")) else f"https://{address}")
+    bucket = f"{url.scheme}://{url.netloc}/{url.path.split('/')[1]}"
+    try:
+        context = ssl.create_default_context(cadata=environment.get(AUTHORITIES)) if url.scheme == "https" else None
+        request = urllib.request.Request(bucket, method="HEAD")  # noqa: S310 - HTTP or HTTPS
+        answer = urllib.request.urlopen(request, timeout=_ASK_S, context=context)  # noqa: S310
+    except urllib.error.HTTPError as refusal:
+        answer = refusal
+    except (OSError, ValueError, http.client.HTTPException) as error:  # restic then reports why the bucket is away
+        log.info("event=bucket_region_unknown error=%r", str(error))
+        return environment
+    with answer:
+        return {**environment, _REGION: answer.headers.get("x-amz-bucket-region") or environment[_REGION]}
 
 
 @contextmanager

@@ -7,8 +7,11 @@ backup.
 
 from __future__ import annotations
 
+import json
+import socket
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import datetime
 from typing import Final
 
 import psutil
@@ -17,13 +20,31 @@ from controlplane.base.clock import Clock
 from controlplane.base.limits import MIB
 from controlplane.base.tether import TetheredProgram
 
-__all__ = ["ABANDONED_LOCK_S", "ResticWatch"]
+__all__ = ["ABANDONED_LOCK_S", "STALE_LOCK_S", "ResticWatch", "names_other_program"]
 
 #: The owner of an exclusive lock of this age has missed two renewals.
 ABANDONED_LOCK_S: Final = 630
+#: ``restic unlock`` removes every lock of this age.
+STALE_LOCK_S: Final = 1800
 #: Each limit ends before the command's lock can be removed. For the shared lock of a backup, that takes 30 minutes.
 _STALL_S_MAX: Final = {"prune": 300, "backup": 900}
 _LOOK_S: Final = 0.5
+
+
+def names_other_program(lock_json: str, now_ms: int) -> bool:
+    """Whether the PID in a lock now belongs to a program other than restic, which ``restic unlock`` would end.
+
+    That command tests the owner of each recent lock of this host with SIGHUP, which only restic ignores.
+    """
+    try:
+        lock = json.loads(lock_json)
+        age_s = now_ms / 1000 - datetime.fromisoformat(lock["time"]).timestamp()
+        is_tested = lock["hostname"] == socket.gethostname() and age_s <= STALE_LOCK_S
+        return is_tested and psutil.Process(lock["pid"]).name() != "restic"
+    except psutil.NoSuchProcess:
+        return False
+    except (ValueError, KeyError, TypeError, psutil.AccessDenied):  # the lock or the process is unknown
+        return True
 
 
 class ResticWatch:

@@ -201,13 +201,17 @@ def with_content_md5(options: Mapping[str, Any]) -> dict[str, Any]:
     others = dict(options)
     session = AioSession(profile=others.pop("profile", None))
     for operation in ("PutObject", "UploadPart"):
-        session.register(f"before-call.s3.{operation}", _add_content_md5)
+        session.register(f"before-call.s3.{operation}", _add_missing_checksum)
+    session.register("before-call.s3.DeleteObjects", _add_content_md5)  # older stores accept no other checksum here
     return {**others, "session": session}
 
 
+def _add_missing_checksum(params: dict[str, Any], **_: object) -> None:
+    if not params["context"].get("checksum", {}).get("request_algorithm"):  # otherwise botocore adds another checksum
+        _add_content_md5(params)
+
+
 def _add_content_md5(params: dict[str, Any], **_: object) -> None:
-    if params["context"].get("checksum", {}).get("request_algorithm"):
-        return  # botocore adds another checksum
     body = params["body"]
     digest = hashlib.md5(body if isinstance(body, bytes) else body.getvalue(), usedforsecurity=False).digest()
     params["headers"]["Content-MD5"] = base64.b64encode(digest).decode()

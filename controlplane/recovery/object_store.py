@@ -17,10 +17,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -34,6 +35,8 @@ from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB
 from controlplane.recovery import bucket
 
+log = logging.getLogger("quarterdeck.backup")
+
 OPTIONS_VARIABLE: Final = bucket.OPTIONS_VARIABLE
 #: Maximum size of an object that is read into memory: a manifest, a segment or a pack of segments.
 _READ_BYTES_MAX: Final = 96 * MIB
@@ -44,6 +47,8 @@ _COPY_BYTES: Final = 1 << 20
 #: An upload to S3 holds this many parts of this size in memory.
 _PART_BYTES: Final = 16 * MIB
 _PARTS_AT_ONCE: Final = 2
+#: S3 deletes at most this many objects in one request.
+_DELETED_AT_ONCE: Final = 1_000
 #: Parts of a store's error messages, and the remedy for each.
 _ADVICE: Final = {
     "CERTIFICATE_VERIFY_FAILED": "if the store has a private CA, name its file in AWS_CA_BUNDLE",
@@ -60,9 +65,9 @@ class BackupStorage(Protocol):
         """Location of the store, for messages."""
         ...
 
-    def listing(self, folder: str) -> list[StoredObject]:
-        """List the published objects directly in a folder, sorted by name. The list is empty if the folder does not
-        exist."""
+    def listing(self, folder: str, after: str = "") -> list[StoredObject]:
+        """List the published objects directly in a folder whose names sort after ``after``, sorted by name. The list is
+        empty if the folder does not exist, but a missing bucket is an error."""
         ...
 
     def folders(self) -> list[str]:
@@ -82,8 +87,8 @@ class BackupStorage(Protocol):
         discarded otherwise."""
         ...
 
-    def remove(self, name: str) -> None:
-        """Remove an object. It is no error if the object does not exist."""
+    def remove(self, *names: str) -> None:
+        """Remove objects, in any order. It is no error if an object does not exist."""
         ...
 
     def locate(self, name: str) -> str:
@@ -120,7 +125,7 @@ def open_objects(
     parts = urlsplit(location)
     if parts.scheme == "file":
         return _Folder(Path(parts.path))
-    return _Remote(location, scratch, environment)
+    return (_Bucket if parts.scheme in ("s3", "s3a") else _Remote)(location, scratch, environment)
 
 
 # -- a directory -----------------------------------------------------------------------------------------------------
@@ -137,7 +142,7 @@ class _Folder:
     def url(self) -> str:
         return str(self._root)
 
-    def listing(self, folder: str) -> list[StoredObject]:
+    def listing(self, folder: str, after: str = "") -> list[StoredObject]:
         where = self._root / folder
         found = []
         with _refusals("list", str(where)):
@@ -146,7 +151,7 @@ class _Folder:
                     for entry in entries:
                         # Ignore a file that is removed meanwhile, as when segments are merged or old ones are deleted.
                         with contextlib.suppress(FileNotFoundError):
-                            if entry.is_file() and not entry.name.startswith("."):
+                            if entry.name > after and entry.is_file() and not entry.name.startswith("."):
                                 found.append(StoredObject(entry.name, entry.stat().st_size))
             except FileNotFoundError:
                 return []
@@ -178,9 +183,10 @@ class _Folder:
             with replacing(path) as file:
                 yield file
 
-    def remove(self, name: str) -> None:
-        with _refusals("remove", self.locate(name)):
-            (self._root / name).unlink(missing_ok=True)
+    def remove(self, *names: str) -> None:
+        for name in names:
+            with _refusals("remove", self.locate(name)):
+                (self._root / name).unlink(missing_ok=True)
 
     def locate(self, name: str) -> str:
         return str(self._root / name)
@@ -231,8 +237,6 @@ class _Remote:
             raise ConfigError(f"{bare}: the Python package for {scheme} is not installed{hint}: {error}") from error
         except (ValueError, TypeError) as error:
             raise ConfigError(f"{bare}: {error}") from error
-        if "s3" in self._fs.protocol:
-            self._fs.close_session = partial(_close_in_own_loop, self._fs.close_session)
         self._root = str(root).rstrip("/")
         self._upload = {"chunksize": options["default_block_size"]} if "default_block_size" in options else {}
 
@@ -240,22 +244,27 @@ class _Remote:
     def url(self) -> str:
         return self._url
 
-    def listing(self, folder: str) -> list[StoredObject]:
-        files = [entry for entry in self._entries(folder) if entry["type"] == "file"]
+    def listing(self, folder: str, after: str = "") -> list[StoredObject]:
+        files = [entry for entry in self._entries(folder, after) if entry["type"] == "file"]
         found = [StoredObject(str(entry["name"]).rsplit("/", 1)[-1], int(entry["size"] or 0)) for entry in files]
-        return sorted(found, key=lambda stored: stored.name)
+        return sorted((stored for stored in found if stored.name > after), key=lambda stored: stored.name)
 
     def folders(self) -> list[str]:
         entries = self._entries("")
         return sorted(str(e["name"]).rstrip("/").rsplit("/", 1)[-1] for e in entries if e["type"] == "directory")
 
-    def _entries(self, folder: str) -> list[dict[str, Any]]:
+    def _entries(self, folder: str, after: str = "") -> list[dict[str, Any]]:
+        """Return fsspec's entries of a folder. Those up to the name ``after`` may be missing."""
         path = f"{self._root}/{folder}".rstrip("/")
         with _remote_refusals("list", path):
             try:
                 self._fs.invalidate_cache()
                 entries: list[dict[str, Any]] = self._fs.ls(path, detail=True)
-            except FileNotFoundError:
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error.__cause__):
+                    raise StorageError(
+                        f"cannot list {self._url}: the bucket does not exist; check its name and the endpoint"
+                    ) from error
                 return []
         return [entry for entry in entries if str(entry["name"]).rstrip("/") != path]
 
@@ -282,15 +291,61 @@ class _Remote:
             with _remote_refusals("upload", self.locate(name)):
                 self._fs.put_file(file.name, f"{self._root}/{name}", **self._upload)
 
-    def remove(self, name: str) -> None:
-        with _remote_refusals("remove", self.locate(name)):
-            try:
+    def remove(self, *names: str) -> None:
+        for name in names:
+            with _remote_refusals("remove", self.locate(name)), contextlib.suppress(FileNotFoundError):
                 self._fs.rm_file(f"{self._root}/{name}")
-            except FileNotFoundError:
-                return
 
     def locate(self, name: str) -> str:
         return f"{self._url.rstrip('/')}/{name}"
+
+
+class _Bucket(_Remote):
+    """Objects in S3. Every request may take 200 ms, so this class needs fewer requests than fsspec's interface."""
+
+    def __init__(self, url: str, scratch: Path | None, environment: Mapping[str, str]) -> None:
+        super().__init__(url, scratch, environment)
+        self._fs.close_session = partial(_close_in_own_loop, self._fs.close_session)
+        self._bucket = self._fs.split_path(self._root)[0]
+
+    def _key(self, name: str) -> str:
+        return str(self._fs.split_path(f"{self._root}/{name}")[1])
+
+    def _entries(self, folder: str, after: str = "") -> list[dict[str, Any]]:
+        if not after:
+            return super()._entries(folder)
+        prefix = self._key(folder) + "/"
+        request = {"Bucket": self._bucket, "Prefix": prefix, "Delimiter": "/", "StartAfter": prefix + after}
+        found = []
+        with _remote_refusals("list", self.locate(folder)):
+            while True:
+                page = self._fs.call_s3("list_objects_v2", **request)
+                found += [{"type": "file", "name": one["Key"], "size": one["Size"]} for one in page.get("Contents", ())]
+                if not page.get("IsTruncated"):
+                    return found
+                request["ContinuationToken"] = page["NextContinuationToken"]
+
+    def fetch(self, name: str, target: Path) -> None:
+        with _remote_refusals("download", self.locate(name)):
+            # s3fs resumes a broken download only if it uses one connection.
+            self._fs.get_file(f"{self._root}/{name}", str(target), max_concurrency=1)
+
+    def remove(self, *names: str) -> None:
+        for start in range(0, len(names), _DELETED_AT_ONCE):
+            batch = names[start : start + _DELETED_AT_ONCE]
+            if len(batch) == 1 or not self._remove_together(batch):
+                super().remove(*batch)  # raises the store's reason, if it also refuses single deletions
+
+    def _remove_together(self, names: Sequence[str]) -> bool:
+        """Return whether one request has removed all objects. s3fs's own ``rm`` hides the refusal of single objects,
+        and takes names as patterns."""
+        wanted = {"Objects": [{"Key": self._key(name)} for name in names], "Quiet": True}
+        try:
+            with _remote_refusals("remove objects in", self._url):
+                return not self._fs.call_s3("delete_objects", Bucket=self._bucket, Delete=wanted).get("Errors")
+        except StorageError as error:  # some stores lack this request
+            log.info("event=batch_deletion_refused error=%r", str(error))
+            return False
 
 
 def _close_in_own_loop(close: Callable[..., None], loop: asyncio.AbstractEventLoop, client: object) -> None:

@@ -86,9 +86,9 @@ class BackupPlace:
     def url(self) -> str:
         return self._objects.url
 
-    def listing(self, folder: str) -> list[StoredObject]:
+    def listing(self, folder: str, after: str = "") -> list[StoredObject]:
         self._check_mounted()
-        return self._objects.listing(folder)
+        return self._objects.listing(folder, after)
 
     def writing(self, name: str) -> AbstractContextManager[BinaryIO]:
         self._check_mounted()
