@@ -6,13 +6,13 @@ Every replica runs the archiver, and it works while the replica leads. Every thr
 entries that were committed, applied and synced since the last segment, and publishes them as a new segment. The
 archiver has no queue of its own: entries wait in Raft's log, whose memory is bounded by snapshots.
 
-- A new leader reads the names in the archive and continues after the newest segment. If two leaders archive the same
-  entries, Raft guarantees that the entries are equal, and a reader takes either segment.
+- A new leader lists only the end of the archive, and continues after the newest segment. If two leaders archive the
+  same entries, Raft guarantees that the entries are equal, and a reader takes either segment.
 - If the archive cannot be reached, the archiver tries again, with a growing delay of up to half a minute. The log may
   no longer reach back to the last archived entry, or may not contain it (in a cluster that was recovered without its
   majority). Then the archiver saves a snapshot and continues after it. It logs and counts the gap.
 - Small segments are merged into packs after some minutes, from memory. Otherwise the archive would collect millions of
-  files. A crash during a merge leaves the entries in the archive twice.
+  files. Merges have their own thread, and a new segment never waits for one. ``repository`` explains why that is safe.
 - An archiver failure never stops or delays the replica.
 
 Each archived entry carries the revision and state hash of the store after that entry (:class:`RecordingStore`). A
@@ -21,15 +21,18 @@ replay of the log compares its own results with them.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import keep_cancellation
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
@@ -39,7 +42,7 @@ from controlplane.recovery.delay import AttemptDelay
 from controlplane.recovery.names import ArchivedLog, SegmentName
 from controlplane.recovery.recording import NOTES_MAX, AppliedEntryNote, RecordingStore
 from controlplane.recovery.repository import PackedSegment, Repository
-from controlplane.recovery.saver import Saver, Worker
+from controlplane.recovery.saver import LONG_S, Saver, Worker
 
 __all__ = ["NOTES_MAX", "AppliedEntryNote", "Archiver", "RecordingStore"]
 
@@ -54,6 +57,10 @@ _PACK_S: Final = 300.0
 _PERIOD: Final = 0.75
 #: A segment waits until its oldest entry has this age, so that the Lease renewals of an idle cluster share one file.
 _GATHER_S: Final = 0.25
+#: A follower looks at this interval whether it has become the leader.
+_FOLLOWER_S: Final = 0.1
+#: A new leader first looks for the end of the archive among this many of its last entries.
+_RECENT_ENTRIES: Final = 10_000
 _RETRY_MIN_S: Final = 0.5
 _RETRY_MAX_S: Final = 30.0
 
@@ -66,6 +73,7 @@ class Archiver:
         interval_s: maximum age of acknowledged writes that are not archived yet, while the archive can be reached.
         is_measured: whether the metrics of the lag and the position describe this archive. A replica may have two.
         is_shared: whether the other replicas use the same archive. If not, this replica also archives as a follower.
+        new_worker: creates the thread for merges, given its name.
 
     Attributes:
         revision: the newest revision that is known to be in the archive; 0: none is known.
@@ -85,6 +93,7 @@ class Archiver:
         clock: Clock,
         is_measured: bool = True,
         is_shared: bool = True,
+        new_worker: Callable[[str], Worker] = Worker,
     ) -> None:
         self.revision = 0
         self.failure = ""
@@ -95,6 +104,7 @@ class Archiver:
         self._repository = repository
         self._saver = saver
         self._worker = worker
+        self._new_worker = new_worker
         self._name = name
         self._period_s = _PERIOD * interval_s
         self._clock = clock
@@ -105,6 +115,7 @@ class Archiver:
         #: Segments published since the last pack.
         self._loose: list[tuple[SegmentName, PackedSegment]] = []
         self._loose_since_s = 0.0
+        self._to_merge: asyncio.Queue[list[tuple[SegmentName, PackedSegment]]] = asyncio.Queue(maxsize=1)
         if is_measured:
             metrics.ARCHIVE_LAG_S.set_function(lambda: math.nan if self._leads_since_ms is None else self.lag_s())
 
@@ -120,7 +131,7 @@ class Archiver:
     async def run(self) -> None:
         """Archive until cancelled."""
         try:
-            await self._run()
+            await run_until_first(self._run(), self._merge())
         finally:
             self._leads_since_ms = None
 
@@ -130,21 +141,27 @@ class Archiver:
             await self._delay.skip()
 
     async def _run(self) -> None:
+        if self._is_shared and not self._reader.leads:
+            await self._connect()
         while True:
             if self._position is not None and 0 < (lag_s := self.lag_s()) < min(_GATHER_S, self._period_s):
                 await self._clock.sleep(min(_GATHER_S, self._period_s) - lag_s)
             began_s = self._clock.monotonic()
-            works = self._reader.leads or not self._is_shared
-            if not works:
+            if self._is_shared and not self._reader.leads:
                 # Another replica may lead now and continue the archive. Read the position from the archive again later.
                 self._position = self._leads_since_ms = None
                 self._loose.clear()
-            elif self._leads_since_ms is None:
+                self.failure = ""
+                await self._delay.sleep(min(_FOLLOWER_S, self._period_s))
+                continue
+            if self._leads_since_ms is None:
                 self._leads_since_ms = self._clock.wall_ms()
             try:
                 with keep_cancellation():
-                    more = works and await self._step()
-                    await self._pack_when_due()
+                    if self._position is None:
+                        await self._take_over()
+                    more = await self._step()
+                    self._merge_when_due()
             except Exception as error:  # catches defects too: an archive failure must not stop the replica
                 metrics.ARCHIVE_FAILURES.inc()
                 self.failure, retry_s = str(error), self._backoff.next_s()
@@ -159,11 +176,33 @@ class Archiver:
             self.failure = ""
             await self._delay.sleep(0.0 if more else max(0.0, self._period_s - (self._clock.monotonic() - began_s)))
 
+    async def _connect(self) -> None:
+        """Make a first request before this replica leads, because a bucket's client takes long to start."""
+        try:
+            with keep_cancellation():
+                await self._worker.run(self._repository.snapshots)
+        except QuarterdeckError as error:
+            log.warning("event=archive_unreachable url=%s error=%r", self._repository.url, str(error))
+
+    async def _take_over(self) -> None:
+        """Find the position. After a change of leader, the waiting entries are archived after only one request."""
+        first = max(0, self._reader.durable_index - _RECENT_ENTRIES)
+        tip = ArchivedLog(await self._worker.run(lambda: self._repository.segments_from(first))).tip()
+        if tip is not None and self._tail(position := _Position(tip.last, tip.last_term)) is not None:
+            log.info("event=archive-goes-on url=%s behind_index=%d", self._repository.url, position.index)
+            self._position = position
+            self.revision = tip.revision
+            await self._step()
+            if snapshots := await self._worker.run(self._repository.snapshots):
+                self.revision = max(self.revision, snapshots[0].revision)
+                return
+        self._position = await self._find_position()
+        self._loose.clear()
+
     async def _step(self) -> bool:
         """Archive one segment. Return whether more entries are waiting."""
         position = self._position
-        if position is None:
-            position = self._position = await self._find_position()
+        assert position is not None
         tail = self._tail(position)
         if tail is None:
             self._note_gap(position.index)
@@ -247,14 +286,30 @@ class Archiver:
         metrics.ARCHIVED_BYTES.inc(sum(len(batch or b"") for _, _, batch in tail.entries))
         return published
 
-    async def _pack_when_due(self) -> None:
+    def _merge_when_due(self) -> None:
         loose = self._loose
         full = sum(len(part.data) for _, part in loose) >= _PACK_BYTES
         if loose and (full or self._clock.monotonic() - self._loose_since_s >= _PACK_S):
-            # Drop the segments even if the merge fails: a failing archive must not fill the memory.
+            # Drop the segments even if they are not merged: a slow or failing archive must not fill the memory.
             self._loose = []
-            if len(loose) > 1:
-                await self._worker.run(lambda: self._repository.save_pack(loose))
+            if self._to_merge.full():
+                log.warning("event=archive_merge_skipped url=%s segments=%d", self._repository.url, len(loose))
+            elif len(loose) > 1:
+                self._to_merge.put_nowait(loose)
+
+    async def _merge(self) -> None:
+        """Merge segments until cancelled. After a failure, they stay in the archive until they expire."""
+        with contextlib.closing(self._new_worker("archive-merge")) as worker:
+            while True:
+                loose = await self._to_merge.get()
+                try:
+                    with keep_cancellation():
+                        await worker.run(partial(self._repository.save_pack, loose), patience_s=LONG_S)
+                except Exception as error:  # catches defects too: an archive failure must not stop the replica
+                    log.warning(
+                        "event=archive_merge_failed url=%s error=%r", self._repository.url, str(error),
+                        exc_info=not isinstance(error, QuarterdeckError),
+                    )  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)

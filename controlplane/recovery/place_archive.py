@@ -1,4 +1,7 @@
-"""Archives the objects in the place of ``qd backup enable``, and reports on it. This runs on the leading replica."""
+"""Archives the objects in the place of ``qd backup enable``, and reports on it.
+
+Only the leader writes. The followers keep their archiver ready, so that a change of leader delays no write for long.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ log = logging.getLogger("quarterdeck.backup")
 #: The variable in which the process of a trial gets its task. The task has the secret.
 TRIAL_VARIABLE: Final = "QUARTERDECK_TRIAL"
 _LOOK_S: Final = 0.05
+_TERM_LOOK_S: Final = 0.2
 #: A trial waits this long for the archive to reach the present, and may take this long in all.
 _CATCH_UP_S: Final = 10.0
 _TRIAL_S: Final = 3_600.0
@@ -86,7 +90,7 @@ class PlaceArchive:
         self._status = status
         self._clock = clock
         self._rand = rand
-        self._request = status().objects.request
+        self._request = 0
         self._request_failure = ""
 
     async def run(self) -> None:
@@ -95,7 +99,15 @@ class PlaceArchive:
         founding = FoundingKey(replica.kv, replica.log, replica.cluster_id, _never, clock=clock, rand=self._rand)
         cluster = await founding.find()
         replica.recording.start()
+        uploads = replica.scratch / "uploads"
         with contextlib.ExitStack() as stack:
+
+            def open_place() -> BackupPlace:
+                shutil.rmtree(uploads, ignore_errors=True)  # the files of a process that was killed
+                return BackupPlace(settings, uploads)
+
+            with contextlib.closing(Worker("place-open")) as opener:  # the import of a bucket's client takes long
+                repository = Repository(await opener.run(open_place), cluster, keys_of(settings))
 
             def tools(part: str) -> tuple[Repository, Saver, Worker]:
                 """Each part has its own thread, so that a big snapshot does not delay the log."""
@@ -103,13 +115,12 @@ class PlaceArchive:
                     replica.scratch / part,
                     stack.enter_context(contextlib.closing(Worker(f"place-{part}"))),
                 )
-                repository = Repository(BackupPlace(settings, scratch), cluster, keys_of(settings))
                 saver = Saver(replica.log, repository, worker, scratch=scratch, name=replica.name, clock=clock)
                 return repository, saver, worker
 
             archiver = Archiver(
                 replica.log, replica.recording.note, *tools("log"),
-                name=replica.name, interval_s=INTERVAL_MS / 1000, clock=clock, is_measured=False,
+                name=replica.name, interval_s=INTERVAL_MS / 1000, clock=clock, is_measured=False, new_worker=Worker,
             )  # fmt: skip
             keep = KeepRules(
                 max(1, settings.keep_last), settings.keep_hourly, settings.keep_daily, spared_ms=settings.spared_ms
@@ -118,13 +129,29 @@ class PlaceArchive:
                 *tools("schedule"), every_s=parse_age_s(SNAPSHOT_EVERY), keep=keep, clock=clock, rand=self._rand
             )
             await run_until_first(
-                founding.keep(cluster),
-                archiver.run(),
-                schedule.run(),
-                self._serve_requests(archiver, schedule, *tools("request")),
-                self._report(archiver, schedule),
-                self._run_trials(archiver, cluster),
+                founding.keep(cluster), archiver.run(), self._lead(archiver, schedule, *tools("request"))
             )
+
+    async def _lead(
+        self, archiver: Archiver, schedule: SnapshotSchedule, repository: Repository, saver: Saver, worker: Worker
+    ) -> None:
+        """Do the rest of the leader's work whenever this replica leads."""
+        while True:
+            await self._wait_for_role(leads=True)
+            self._request = self._status().objects.request
+            self._request_failure = ""
+            schedule.failure = ""
+            await run_until_first(
+                self._wait_for_role(leads=False),
+                schedule.run(),
+                self._serve_requests(archiver, schedule, repository, saver, worker),
+                self._report(archiver, schedule),
+                self._run_trials(archiver, repository.cluster),
+            )
+
+    async def _wait_for_role(self, *, leads: bool) -> None:
+        while self._replica.log.leads != leads:
+            await self._clock.sleep(_TERM_LOOK_S)
 
     async def _serve_requests(
         self, archiver: Archiver, schedule: SnapshotSchedule, repository: Repository, saver: Saver, worker: Worker

@@ -16,6 +16,11 @@ functions outside the event loop. The names of the objects are defined in ``name
   its own, so damage to one segment does not affect the others::
 
     pack = magic 8 | format version u32 | count u32 | (first index u64 | last index u64 | length u32)* | segment*
+
+Any number of processes may add, merge and remove objects at once, without a lock, because of this invariant: **a
+segment is removed only after a published object has replaced it**, which is a pack with its entries, or a kept snapshot
+that includes them. A name is never used for other entries, and only retention removes a pack. So an interrupted or late
+removal leaves entries twice, but never a gap. A reader that misses a segment lists the log again.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ import io
 import json
 import struct
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from hashlib import file_digest, sha256
 from itertools import pairwise
@@ -231,6 +236,12 @@ class Repository:
                 break
         return sorted(name for name in map(SegmentName.parse, found) if name is not None)
 
+    def segments_from(self, first: int) -> list[SegmentName]:
+        """List the segments that begin at or after an entry. This is quick in an archive of any size, but may miss
+        segments that are being merged. Raises StorageError."""
+        found = self._objects.listing(f"{self._folder}/{LOG}", after=f"{first:016x}")
+        return sorted(filter(None, (SegmentName.parse(stored.name) for stored in found)))
+
     def save_segment(
         self, header: SegmentHeader, entries: Sequence[ArchivedEntry]
     ) -> tuple[SegmentName, PackedSegment]:
@@ -252,8 +263,7 @@ class Repository:
         revision = max(name.revision for name, _ in parts)
         name = SegmentName(first.first, last.last, last.last_term, revision, last.closed_at_ms, packed=True)
         self._put(name, encode_pack([part for _, part in parts]))
-        for packed, _ in parts:
-            self.remove_segment(packed)
+        self.remove_segments(packed for packed, _ in parts)
         return name
 
     def mirror_log(self, plain: Repository, *, after: int) -> None:
@@ -271,8 +281,7 @@ class Repository:
             data = plain._objects.read(plain._path(wanted[name]))
             parts = (part._replace(data=sealed(part.data)) for part in _parts(data, plain.locate(name)))
             self._put(name, encode_pack(list(parts)) if name.packed else sealed(data))
-        for name in present - wanted.keys():
-            self.remove_segment(name)
+        self.remove_segments(present - wanted.keys())
 
     def read_segment(self, name: SegmentName, index: int) -> tuple[SegmentHeader, list[ArchivedEntry]]:
         """Read the segment that contains an entry, which is either this segment or part of this pack. The result is
@@ -312,9 +321,9 @@ class Repository:
         names = (SnapshotName.parse(name) for name in found if name + MANIFEST_SUFFIX not in found)
         return sorted(name for name in names if name is not None)
 
-    def remove_segment(self, name: SegmentName) -> None:
-        """Remove a segment. Raises StorageError."""
-        self._objects.remove(self._path(name))
+    def remove_segments(self, names: Iterable[SegmentName]) -> None:
+        """Remove segments, in any order. Raises StorageError."""
+        self._objects.remove(*map(self._path, names))
 
     def _path(self, name: SnapshotName | SegmentName) -> str:
         return f"{self._folder}/{SNAPSHOTS if isinstance(name, SnapshotName) else LOG}/{name}"

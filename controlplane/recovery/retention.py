@@ -97,8 +97,7 @@ def prune(
     for snapshot in (*removal.unpublished, *removal.snapshots):
         repository.remove_snapshot(snapshot)
         say(f"removed {repository.locate(snapshot)}")
-    for segment in removal.segments:
-        repository.remove_segment(segment)
+    repository.remove_segments(removal.segments)
     if removal.segments:
         say(f"removed {len(removal.segments)} segments of the log")
     return removal

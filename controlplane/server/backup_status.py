@@ -1,6 +1,7 @@
 """Follows the settings of ``qd backup enable`` in a replica.
 
-Every replica turns the state of the backups into metrics and findings. The leader also archives the objects.
+Every replica turns the state of the backups into metrics and findings. The leader also archives the objects, and the
+followers are ready to continue that.
 """
 
 from __future__ import annotations
@@ -87,14 +88,15 @@ class BackupFollower:
         try:
             while True:
                 leader_s = _LIVELY_S if unchanged < _LIVELY_READS else _LEADER_S
-                await self._clock.sleep(until_tick_s(self._clock, _OTHER_S) if work is None else leader_s)
+                is_archiving = work is not None and self._leads()
+                await self._clock.sleep(leader_s if is_archiving else until_tick_s(self._clock, _OTHER_S))
                 before = self._status
                 await self._read()
                 unchanged = unchanged + 1 if self._status is before else 0
-                wanted = self._status.plan if self._leads() and self._status.plan.enabled else None
+                wanted = self._status.plan if self._status.plan.enabled else None
                 if wanted != working_for or (work is not None and work.done()):
                     await _cancel(work)
-                    work, working_for = asyncio.create_task(self._lead()) if wanted else None, wanted
+                    work, working_for = asyncio.create_task(self._work()) if wanted else None, wanted
         finally:
             with keep_cancellation():
                 await _cancel(work)
@@ -113,13 +115,13 @@ class BackupFollower:
             self._status = status
             _measure(status)
 
-    async def _lead(self) -> None:
-        """Do the leader's work. If that is not possible, return after a while."""
+    async def _work(self) -> None:
+        """Run the archive. If that is not possible, return after a while."""
         try:
             await self._archive()
         except Exception as error:  # catches defects too: a backup failure must not stop the replica
             log.error("event=backup-failed error=%r", str(error), exc_info=not isinstance(error, QuarterdeckError))
-            if not isinstance(error, ApiError):
+            if self._leads() and not isinstance(error, ApiError):
                 failures = {"objects": f"{self._config.name} cannot archive them: {error}"}
                 await self._write(BackupReport(request=self._status.requests.objects, failures=failures))
         await self._clock.sleep(_OTHER_S)

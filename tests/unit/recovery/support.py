@@ -66,7 +66,7 @@ class Life:
         """Write one entry with these commands."""
         proposals = [self.proposal(command) for command in commands]
         self.now_ms += 10
-        before = list(self.store.snapshot())
+        before = list(self.store.snapshot()) if len(proposals) > 1 else []
         for count in range(1, len(proposals)):  # the states between the entry's proposals, which no client could see
             inside = Store(cluster_id=CLUSTER)
             inside.restore(before)

@@ -48,9 +48,9 @@ class Objects:
         if self.refuse:
             raise StorageError("the archive is away")
 
-    def listing(self, folder: str) -> list[StoredObject]:
+    def listing(self, folder: str, after: str = "") -> list[StoredObject]:
         self._step()
-        return self.inner.listing(folder)
+        return self.inner.listing(folder, after)
 
     def folders(self) -> list[str]:
         return self.inner.folders()
@@ -69,9 +69,10 @@ class Objects:
             self._step()  # written but not published
         self._step()  # published, but the archiver has not received the result
 
-    def remove(self, name: str) -> None:
-        self._step()
-        self.inner.remove(name)
+    def remove(self, *names: str) -> None:
+        for name in names:
+            self._step()
+            self.inner.remove(name)
 
     def locate(self, name: str) -> str:
         return self.inner.locate(name)
@@ -91,7 +92,10 @@ class Rig:
     def another(self, log: FakeLog, objects: Objects, name: str = "r1") -> Archiver:
         repository, worker = Repository(objects, NAME), InlineWorker()
         saver = Saver(log, repository, worker, scratch=self.tmp_path / f"scratch-{name}", name=name, clock=self.clock)
-        return Archiver(log, log.note, repository, saver, worker, name=name, interval_s=1.0, clock=self.clock)
+        return Archiver(
+            log, log.note, repository, saver, worker,
+            name=name, interval_s=1.0, clock=self.clock, new_worker=lambda _: InlineWorker(),
+        )  # fmt: skip
 
     @asynccontextmanager
     async def running(self, archiver: Archiver | None = None) -> AsyncIterator[asyncio.Task[None]]:
