@@ -18,7 +18,9 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 __all__ = ["PAUSE_LIMIT", "BackupHook", "pause_limit_s", "post_hook", "pre_hook"]
 
 PAUSE_LIMIT: Final = f"{GROUP}/pause-limit"
-_PAUSE_LIMIT_S: Final = 60.0
+#: A paused leader renews no lease. With the defaults of Kubernetes' leader election, which CloudNativePG shares, it
+#: renews every 2 s and gives up after 10 s. Patroni and MongoDB leave at least as much time.
+_PAUSE_LIMIT_S: Final = 5.0
 _TIMEOUT_S: Final = 30.0
 _DURATION_S_MAX: Final = 86_400.0
 

@@ -174,7 +174,10 @@ class _Backup:
             await self._capture()
         except PauseLimitError as error:
             faster = "" if survey.clones else f", or put {self.volumes} on XFS or Btrfs, which can clone files"
-            raise PauseLimitError(f"{error}; raise the pod's annotation {hooks.PAUSE_LIMIT}{faster}") from None
+            raise PauseLimitError(
+                f"{error}; raise the pod's annotation {hooks.PAUSE_LIMIT} to less than the time after which the "
+                f"application fails over{faster}"
+            ) from None
         placeholders = await self.copy.build()
         last = await self._upload(self.copy.tree, "last", ignores_inodes=True)
         _check_complete(last)
