@@ -159,11 +159,15 @@ def reconcile(desired: DesiredPods, observed: Mapping[str, LocalPod]) -> list[Ac
             if not here.stopping or (grace_s < here.grace_s and not here.stopped):
                 actions.append(Stop(uid, grace_s, removed=False))
     names = {(one.pod.metadata.namespace, one.pod.metadata.name) for one in observed.values()}
+    running = {(one.pod.metadata.namespace, one.pod.metadata.name) for one in observed.values() if not one.stopped}
     for uid, pod in sorted(all_pods.items()):
         if uid in observed:
             continue
         if is_static(pod) and (pod.metadata.namespace, pod.metadata.name) in names:
             continue  # its file has changed, and the previous pod must end first
+        has_claim = any(volume.volumeSource.HasField("persistentVolumeClaim") for volume in pod.spec.volumes)
+        if has_claim and (pod.metadata.namespace, pod.metadata.name) in running:
+            continue  # after a restore or a forced deletion, both pods would write to the volume
         if not pod_is_finished(pod) or pod.metadata.HasField("deletionTimestamp"):
             actions.append(Start(pod))
     return actions

@@ -68,3 +68,12 @@ def test_a_full_list_replaces_and_a_delta_adds() -> None:
     assert set(state.pods) == {"uid-b"}
     state.apply([A], [], full=True)
     assert set(state.pods) == {"uid-a"}
+
+
+def test_a_pod_with_a_claim_starts_only_when_its_namesake_has_stopped() -> None:
+    restored = make_pod("a", uid="restored")
+    stopping = LocalPod(A, stopping=True, grace_s=REMOVED_GRACE_S)
+    assert reconcile(desired(restored), {"uid-a": stopping}) == [Start(restored)]
+    restored.spec.volumes.add(name="data").volumeSource.persistentVolumeClaim.claimName = "data-a"
+    assert reconcile(desired(restored), {"uid-a": stopping}) == []
+    assert Start(restored) in reconcile(desired(restored), {"uid-a": LocalPod(A, stopping=True, stopped=True)})
