@@ -5,14 +5,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from statistics import median
 from typing import Any, Final
 
 from controlplane.client import EtcdClient
+from tools.drill.bucket import SlowBucket
 from tools.drill.fleet import DrillFailedError, Fleet
 from tools.drill.row import DrillRow
 from tools.harness.cluster import OWN, CommandResult
@@ -25,6 +28,8 @@ _LOAD_S: Final = 2.0
 #: The load during a restore into the running cluster: its key range, and the number of its clients.
 _LOAD, _LOAD_END, _LOAD_CLIENTS = b"load/", b"load0", 6
 _ARCHIVED_S: Final = 2.5
+#: After this time, all replicas have read new backup settings, or have got used to a new leader.
+_READY_S: Final = 10.0
 #: The archive is written every second. The remaining time is a tolerance for a busy machine.
 _POINT_MAX_S: Final = 3.0
 #: One object of every kind that users create, in a namespace that will be deleted.
@@ -350,6 +355,52 @@ def _cluster_id(verified: CommandResult) -> str:
     return found[1]
 
 
+async def slow_bucket(fleet: Fleet, row: DrillRow, folder: Path) -> None:
+    """The backups go to a bucket that answers in 200 ms, and all replicas are lost at the end.
+
+    The recovery point is that of the worst moment: the longest time from the acknowledgement of a write until the
+    bucket had it. The run includes a change of leader, a snapshot, a trial, and the merges of segments.
+    """
+    row.point = "the bucket, at the worst moment"
+    secret = folder / "secret"
+    with SlowBucket() as bucket:
+        secret.touch(0o600)
+        secret.write_text((await fleet.ok("backup", "enable", bucket.url, "--keep", "last=1")).out)
+        await asyncio.sleep(_READY_S)
+        async with _ticks(fleet, b"bucket/") as ticks:
+            await ticks.more(50)
+            changed_s = time.monotonic()
+            await fleet.stop(leader := await fleet.leader())
+            await fleet.restart(leader)
+            await fleet.ok("backup", "now")
+            await fleet.ok("backup", "trial")
+            await asyncio.sleep(changed_s + 60 * float(os.environ.get("BUCKET_MINUTES", "5.5")) - time.monotonic())
+            before = fleet.processes()
+            dead_s = await fleet.lose_everything()
+            ticks.abandon()
+        delays_s = {one.ended_s: min(bucket.stored_s(one.revision), dead_s) - one.ended_s for one in ticks.acknowledged}
+        if not bucket.has_merged():
+            raise DrillFailedError("no segments were merged; that takes more than five minutes")
+        done = await _restored(fleet, row, dead_s, bucket.url, "--key-file", str(secret))
+        await fleet.ok("backup", "disable")
+    lost_s = recovery_point_s(await ticks.lost(fleet.client()), dead_s)
+    worst_s = max(delays_s, key=delays_s.__getitem__)
+    row.point_s = max(delays_s[worst_s], lost_s)
+    later_s = max(delay_s for at_s, delay_s in delays_s.items() if at_s > changed_s + _READY_S)
+    row.notes.append(
+        f"{len(delays_s)} writes waited a median of {median(delays_s.values()):.2f} s; the slowest came "
+        f"{worst_s - changed_s:.0f} s after the leader's stop; without that change, at most {later_s:.2f} s; the "
+        f"disaster lost {lost_s:.2f} s"
+    )
+    if row.point_s > _POINT_MAX_S:
+        raise DrillFailedError(f"a disaster could have lost the writes of {row.point_s:.2f} s")
+    if "backups continue" not in done.err:
+        raise DrillFailedError(f"the restored cluster does not continue the backups: {done.err.strip()}")
+    await fleet.settled()
+    row.restarts = await fleet.restarts(before)
+    _no_restarts(row)
+
+
 Drill = Callable[[Fleet, DrillRow, Path], Awaitable[None]]
 
 #: The drills, in an order in which one fleet can run all of them.
@@ -358,4 +409,5 @@ DRILLS: Final[dict[str, Drill]] = {
     "swapped live": swapped_live,
     "all replicas lost": all_lost,
     "newest backup damaged": newest_is_damaged,
+    "slow bucket": slow_bucket,
 }
