@@ -10,10 +10,12 @@ from pathlib import Path
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.cli.common import err
+from controlplane.cli.backup_location import resume_backups
+from controlplane.cli.common import Client, err
 from controlplane.cli.restore_choices import print_settings
-from controlplane.client import ApiClient, ApiError, OperatorClient
+from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import read_settings, write_settings
+from controlplane.kube.backups import BackupSettings
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.installation import stopped_installation
 from controlplane.machine.backups import ClusterKeys
@@ -92,20 +94,27 @@ class LocalSettings:
                     return await download_installation(client)
         return None
 
-    async def continue_backups(self, api: ApiClient) -> None:
-        """Let the restored cluster, which has a new id, write to the location that the replaced one was using."""
-        if self.kept is None:
-            return
-        former, spec = f"{self.kept.cluster_id:016x}", self._cluster.spec
+    async def continue_backups(self, api: Client) -> None:
+        """Let the restored cluster, which has a new id, write to the location that the replaced one was using, or else
+        to the one that it was restored from."""
         try:
-            if (settings := await read_settings(api)) is None or not settings.is_active_in(former):
-                return
-            async with OperatorClient(spec.endpoints[0], credentials=self._cluster.credentials()) as client:
-                own_id = f"{(await client.status()).cluster_id:016x}"
-            if own_id != former:
-                settings = replace(settings, cluster_id=own_id, predecessor=former, since_ms=SystemClock().wall_ms())
-                keys = ClusterKeys({"cluster_cidr": spec.cluster_cidr, "service_cidr": spec.service_cidr}, {})
-                await asyncio.to_thread(BackupPlace(settings).save_cluster_keys, keys.encode())
-                await write_settings(api, settings)
+            async with OperatorClient(
+                self._cluster.spec.endpoints[0], credentials=self._cluster.credentials()
+            ) as first:
+                own_id = (await first.status()).cluster_id
+            if self.kept is not None and self.kept.cluster_id != own_id:
+                await self._inherit_backups(api, f"{self.kept.cluster_id:016x}", f"{own_id:016x}")
+            await resume_backups(api, own_id, self._choices.location, self._save_keys)
         except QuarterdeckError as error:
-            err.print(f"! the restored cluster makes no backups until you run `qd backup enable`: {error}")
+            err.print(f"! the restored cluster may make no backups until you run `qd backup enable`: {error}")
+
+    async def _inherit_backups(self, api: Client, former: str, own: str) -> None:
+        if (settings := await read_settings(api)) is not None and settings.is_active_in(former):
+            settings = replace(settings, cluster_id=own, predecessor=former, since_ms=SystemClock().wall_ms())
+            await asyncio.to_thread(self._save_keys, settings)
+            await write_settings(api, settings)
+
+    def _save_keys(self, settings: BackupSettings) -> None:
+        spec = self._cluster.spec
+        keys = ClusterKeys({"cluster_cidr": spec.cluster_cidr, "service_cidr": spec.service_cidr}, {})
+        BackupPlace(settings).save_cluster_keys(keys.encode())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
@@ -15,7 +14,8 @@ from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic
-from controlplane.cli.backup.common import given_secret, warn_about_token
+from controlplane.cli.backup.common import given_secret
+from controlplane.cli.backup_location import warn_about_token
 from controlplane.cli.common import err
 from controlplane.cli.snapshot.source import Source, snapshot_file
 from controlplane.diagnosis.timeline import note_offline
@@ -30,8 +30,9 @@ from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.object_store import is_url
-from controlplane.recovery.place import BackupPlace, credentials_in, place_named
+from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.snapshot_file import describe_file
+from controlplane.recovery.succession import location_at
 
 __all__ = ["restore_cluster"]
 
@@ -72,7 +73,7 @@ async def restore_cluster(
 
     recovery, writer, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
     with tempfile.NamedTemporaryFile("w") as key_file:
-        if (settings := await asyncio.to_thread(_place_at, source.url)) is not None:
+        if (settings := await asyncio.to_thread(location_at, source.url)) is not None:
             settings = replace(settings, key=given_secret(source.key_file, source.url))
             key_file.write(settings.key)
             key_file.flush()
@@ -141,16 +142,6 @@ async def restore_cluster(
         warn_about_token(settings)
         await asyncio.to_thread(_save_keys, settings, machine, folder)
     return machine
-
-
-def _place_at(source: str) -> BackupSettings | None:
-    """Return the settings of a place of ``qd backup enable``, without its secret. None for all other backups."""
-    place = place_named(source)
-    if Path(place).is_file() or place.partition("?")[0].endswith((".qdsnap", ".age")):
-        return None
-    settings = BackupSettings(place=place, environment=credentials_in(os.environ, place))
-    place_id = BackupPlace(settings).stored_id()
-    return replace(settings, place_id=place_id) if place_id else None
 
 
 def _find_keys(

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from controlplane.kube.backups import BackupStatus, is_overdue, moment_text, span_text
-from controlplane.kube.objects import split_key
+from controlplane.kube.backups import SUSPENDED, BackupStatus, is_excluded, is_overdue, moment_text, span_text
+from controlplane.kube.objects import queue_key, split_key
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 
-__all__ = ["OBJECTS_REPORT_S", "BackupProblem", "problems_of", "summary_of"]
+__all__ = ["OBJECTS_REPORT_S", "BackupProblem", "gaps_of", "problems_of", "summary_of"]
 
 #: The leader repeats its report about the objects after this time.
 OBJECTS_REPORT_S: Final = 30
@@ -27,18 +29,21 @@ def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
     """Yield the problems. Overdue work is found by the clock, so it is found even if its process has died."""
     plan, objects, volumes = status.plan, status.objects, status.volumes
     for subject, why in (*objects.failures.items(), *volumes.failures.items()):
-        yield BackupProblem("backup_failed", f"{subject}: {why}", "When that is fixed, run `qd backup now`")
+        remedy = "When that is fixed, run `qd backup now`"
+        if subject == SUSPENDED:
+            remedy = f"If it replaces the original, run {_enable(status)}; give a copy another location"
+        yield BackupProblem("backup_failed", f"{subject}: {why}", remedy)
     for claim, what in volumes.losses.items():
         which = "-n {} --claim {}".format(*split_key(claim))
         remedy = f"Run `qd backup undo {which}` for the replaced files, or `qd backup accept {which}`"
         yield BackupProblem("volume_lost_writes", f"{claim} {what}", remedy)
     for subject, what in volumes.warnings.items():
         yield BackupProblem("volume_at_risk", f"{subject} {what}", _SEE_STATUS)
-    if not plan.enabled:
+    if not plan.enabled or SUSPENDED in volumes.failures:
         return
     if is_overdue(max(objects.checked_ms, plan.since_ms), OBJECTS_REPORT_S, now_ms):
         what = "no control-plane replica reports that it archives the objects"
-        yield BackupProblem("backup_overdue", what, "Upgrade all replicas, and see the log of the leader")
+        yield BackupProblem("backup_overdue", what, "See the log of the leader")
     if volumes.waiting_since_ms and is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms):
         what = f"a volume has had no backup since {moment_text(volumes.waiting_since_ms)}"
         yield BackupProblem("backup_overdue", what, _SEE_STATUS)
@@ -52,6 +57,29 @@ def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
         elif is_overdue(trial.ended_ms or plan.since_ms, plan.trial_every_s, now_ms):
             what = f"the restore trial of the {part} is overdue"
             yield BackupProblem("backup_trial_overdue", what, "Run `qd backup trial`")
+
+
+def gaps_of(
+    status: BackupStatus, claims: Iterable[PersistentVolumeClaim], saved: Collection[str]
+) -> Iterator[BackupProblem]:
+    """Yield the data that a disaster would lose completely, although no work has failed or is overdue.
+
+    Args:
+        saved: the names of the volumes that have a backup.
+    """
+    if not status.plan.enabled:
+        yield BackupProblem("backup_missing", "backups are disabled", f"Run {_enable(status)}")
+        return
+    if not (status.objects.point_ms or status.objects.failures):
+        yield BackupProblem("backup_missing", "the objects have no backup yet", "Run `qd backup now`")
+    for claim in claims:
+        key, volume = queue_key(claim), claim.spec.volumeName  # a claim without a volume has no data
+        if volume and volume not in saved and not is_excluded(claim) and key not in status.volumes.failures:
+            yield BackupProblem("backup_missing", f"{key} has no backup", "Run `qd backup now`")
+
+
+def _enable(status: BackupStatus) -> str:
+    return f"`qd backup enable {shlex.quote(status.plan.place)}`"
 
 
 def summary_of(status: BackupStatus, now_ms: int) -> dict[str, str]:

@@ -23,7 +23,8 @@ After the loss of a majority, ``lost_quorum`` rebuilds a cluster from a survivor
 a replica from starting if its state is not trusted.
 
 ``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups. ``lineage``
-tells related clusters from unrelated ones, and ``bucket`` has the settings for S3.
+tells related clusters from unrelated ones, ``succession`` lets a restored cluster continue the backups, and ``bucket``
+has the settings for S3.
 ``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes.
 
 ``recording`` notes the revision and the state hash after each log entry. ``delay`` is the wait between two attempts of

@@ -47,11 +47,13 @@ def carry_over(
     encryption: Encryption | None = None,
     *,
     with_settings: bool = False,
+    with_backups: bool = False,
     has_machines: bool = True,
 ) -> Installation:
     """Return the installation for the restored state.
 
     Args:
+        with_backups: a cluster that never had backups takes the snapshot's settings for them.
         has_machines: False if the present machines are lost. The snapshot's Nodes then return with their volumes.
 
     Raises:
@@ -65,8 +67,9 @@ def carry_over(
     if not has_machines or is_foreign(present, saved, encryption):
         _add_nodes(result, theirs)
         result.keys = saved.only(facts.POD_RANGES, facts.NODE_RECORDS) | result.keys
-    if with_settings:
+    if with_settings or (with_backups and SETTINGS_KEY not in result.keys):
         _take_backups(result, theirs, saved)
+    if with_settings:
         _take_nodes(result, theirs)
         kept_annotations.remove(REBALANCE)
         if has_machines and saved.cluster_id == present.cluster_id:  # another cluster may still use its addresses

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -24,9 +24,11 @@ from controlplane.recovery.snapshot_file import contents
 
 __all__ = ["BackupPeriod", "backup_periods", "lineage_of", "other_writer", "unambiguous_cluster"]
 
-#: A cluster counts as stopped after this time without a backup. An idle cluster only renews the Leases of its nodes,
-#: and needs a moment to archive that.
+#: A cluster counts as stopped after this time without a backup. An idle cluster only renews the Leases of its nodes or
+#: repeats its report, and needs a moment to archive that.
 _SILENCE_S: Final = round(LEASE_RENEWAL_S) + 5
+#: Writes the newest state of a repository to a file in a folder, and returns that file.
+_Replay = Callable[[Repository, Path], Path]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,26 +54,31 @@ def backup_periods(objects: BackupStorage) -> list[BackupPeriod]:
     return sorted(periods, key=lambda one: -one.last_ms)
 
 
-def lineage_of(repository: Repository) -> str | None:
+def lineage_of(repository: Repository, replay: _Replay | None = None) -> str | None:
     """Return the lineage in the newest readable snapshot, or None if there is no such snapshot. The lineage of a store
     without API objects is empty. Blocks. Raises ConfigError if the key is the wrong one."""
-    from controlplane.recovery.resources import ObjectId, contents_of  # a slow import
-
     with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
         path = Path(scratch, "lineage.qdsnap")
         for name in repository.snapshots():
             try:
                 repository.fetch(name, path)
-                found = contents_of(kv for kv in contents(path) if kv.key.endswith(NAMESPACE.encode()))
+                # A cluster's first snapshot can be older than its namespaces.
+                return _lineage_in(path) or (_lineage_in(replay(repository, Path(scratch))) if replay else "")
             except CorruptStateError:
                 continue  # an older snapshot has the same namespace
-            namespace = found.objects.get(ObjectId("Namespace", "", NAMESPACE))
-            return "" if namespace is None else str(namespace.metadata.uid)
     return None
 
 
+def _lineage_in(snapshot: Path) -> str:
+    from controlplane.recovery.resources import ObjectId, contents_of  # a slow import
+
+    found = contents_of(kv for kv in contents(snapshot) if kv.key.endswith(NAMESPACE.encode()))
+    namespace = found.objects.get(ObjectId("Namespace", "", NAMESPACE))
+    return "" if namespace is None else str(namespace.metadata.uid)
+
+
 def unambiguous_cluster(
-    objects: BackupStorage, keys: BackupKeys, periods: Sequence[BackupPeriod], time_ms: int | None
+    objects: BackupStorage, keys: BackupKeys, periods: Sequence[BackupPeriod], time_ms: int | None, replay: _Replay
 ) -> ClusterName:
     """Return the cluster that wrote last, or last before a time. ``periods`` are those of :func:`backup_periods`.
 
@@ -80,7 +87,7 @@ def unambiguous_cluster(
     """
     begun = [one for one in periods if time_ms is None or one.first_ms <= time_ms] or periods[-1:]
     chosen, *earlier = begun
-    if len({lineage_of(Repository(objects, one.cluster, keys)) for one in periods}) > 1:
+    if len({lineage_of(Repository(objects, one.cluster, keys), replay) for one in periods}) > 1:
         why = "are not known to be restored from each other"
     elif any(one.last_ms > chosen.first_ms for one in earlier):
         why = "ran at the same time"

@@ -19,6 +19,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.failure_timings import LEASE_RENEWAL_S
 from controlplane.base.pki import write_private
 from controlplane.base.rand import Rand
 from controlplane.base.restic_location import AUTHORITIES
@@ -53,6 +54,8 @@ log = logging.getLogger("quarterdeck.backup")
 TRIAL_VARIABLE: Final = "QUARTERDECK_TRIAL"
 _LOOK_S: Final = 0.05
 _TERM_LOOK_S: Final = 0.2
+#: A cluster without nodes may write nothing. Its report then shows a restored copy that it still uses the place.
+_SILENT_S: Final = LEASE_RENEWAL_S + 1
 #: A trial waits this long for the archive to reach the present, and may take this long in all.
 _CATCH_UP_S: Final = 10.0
 _TRIAL_S: Final = 3_600.0
@@ -197,12 +200,18 @@ class PlaceArchive:
 
     async def _report(self, archiver: Archiver, schedule: SnapshotSchedule) -> None:
         written = replace(self._status().objects, checked_ms=0)
+        revision = 0
+        advanced_ms = 0
         while True:
             await self._clock.sleep(_LOOK_S)
             now_ms, failure = self._clock.wall_ms(), archiver.failure or self._request_failure or schedule.failure
             failures = {"objects": f"the archive on {self._replica.name} fails: {failure}"} if failure else {}
             is_news = (failures.keys(), self._request) != (written.failures.keys(), written.request)
-            is_due = now_ms - written.checked_ms >= 1000 * OBJECTS_REPORT_S
+            if archiver.revision != revision:
+                revision = archiver.revision
+                advanced_ms = now_ms
+            is_silent = now_ms - max(advanced_ms, written.checked_ms) >= 1000 * _SILENT_S
+            is_due = is_silent or now_ms - written.checked_ms >= 1000 * OBJECTS_REPORT_S
             if not (is_news or is_due) or not (archiver.revision or failure):
                 continue
             report = BackupReport(

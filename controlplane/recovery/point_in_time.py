@@ -88,7 +88,7 @@ def materialize(
     if note and (is_strict or is_place(objects)):
         periods = [one for one in backup_periods(objects) if cluster is None or _meant(cluster, [one.cluster])]
         if len(periods) > 1:
-            chosen = unambiguous_cluster(objects, keys, periods, to_time_ms)
+            chosen = unambiguous_cluster(objects, keys, periods, to_time_ms, _newest_file)
             note = (
                 f"{objects.url} contains backups of several clusters that followed each other; {chosen.shown} is used"
             )
@@ -102,6 +102,10 @@ def restore_state(repository: Repository, goal: RestoreTarget, scratch: Path) ->
     """Do the work of :func:`materialize` for an open repository."""
     _make_scratch(scratch)
     return _Search(repository, goal, scratch, lambda _: None).run()
+
+
+def _newest_file(repository: Repository, scratch: Path) -> Path:
+    return restore_state(repository, RestoreTarget(), scratch).path
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import OperatorClient
 from controlplane.client.interface import ApiError, ExpiredError, UnavailableError
+from controlplane.kube.backups import BackupSettings
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.raft.config import MemberConfig, make_members
@@ -113,11 +114,13 @@ class RestoreChoices:
         with_settings: see ``carry_over``.
         allow_unreadable: go on although the encryption keys do not open all objects.
         encryption_config: the replicas' file of keys. With it, encrypted settings can be compared and taken.
+        location: the backup location that the owner has named as the source; see ``succession``.
     """
 
     with_settings: bool = False
     allow_unreadable: bool = False
     encryption_config: Path | None = None
+    location: BackupSettings | None = None
 
     def decide(
         self, present: Installation, saved: Installation, *, has_machines: bool = True
@@ -129,7 +132,10 @@ class RestoreChoices:
         from controlplane.recovery.readability import read_encryption
 
         encryption = read_encryption(self.encryption_config)
-        kept = carry_over(present, saved, encryption, with_settings=self.with_settings, has_machines=has_machines)
+        kept = carry_over(
+            present, saved, encryption,
+            with_settings=self.with_settings, with_backups=self.location is not None, has_machines=has_machines,
+        )  # fmt: skip
         return kept, describe_differences(present, saved, kept, encryption, "present" if has_machines else "newest")
 
     def undo_options(self) -> list[str]:
@@ -457,7 +463,8 @@ def _has_same_settings(before: Installation, after: Installation) -> bool:
 @dataclass(frozen=True, slots=True)
 class Restored:
     """The result of a restore as a new cluster. ``snapshot_revision`` and ``created_at_ms`` (wall clock; 0: not known)
-    are the recovery point. ``revision`` is where the new cluster starts."""
+    are the recovery point. ``revision`` is where the new cluster starts. ``backup_location`` got the backups of the
+    restored state, and is empty if they were off."""
 
     snapshot_revision: int
     revision: int
@@ -466,6 +473,7 @@ class Restored:
     index: int
     term: int
     created_at_ms: int = 0
+    backup_location: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -545,9 +553,17 @@ def prepare_new_cluster(
         restored_state(loaded, revision_bump=RESTORE_REVISIONS, applied_index=header.index, cluster_id=cluster_id)
     )
     restored = Restored(
-        info.header.revision, header.revision, keys, state_hash, header.index, header.term, info.header.created_at_ms
-    )
+        info.header.revision, header.revision, keys, state_hash, header.index, header.term, info.header.created_at_ms,
+        _backup_location(installation) if installation is not None else "",
+    )  # fmt: skip
     return ClusterSeed(restored, new_members, cluster_id, header, state, info.header.cluster_id, info.file_bytes)
+
+
+def _backup_location(installation: Installation) -> str:
+    from controlplane.recovery.installation_objects import InstallationObjects  # a slow import
+
+    settings = InstallationObjects(installation.keys, None).shown_backup_settings()
+    return settings.place if settings is not None and settings.enabled else ""
 
 
 def restore_member(

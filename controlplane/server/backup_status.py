@@ -18,9 +18,9 @@ from prometheus_client import Gauge
 
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, until_tick_s
-from controlplane.base.errors import QuarterdeckError
+from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
-from controlplane.client.backup_objects import read_settings, write_status
+from controlplane.client.backup_objects import read_settings, write_settings, write_status
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError
 from controlplane.config import ReplicaConfig
 from controlplane.diagnosis.finding import ClusterFinding
@@ -30,6 +30,7 @@ from controlplane.kube.backups import (
     NAMESPACE,
     BackupPlan,
     BackupReport,
+    BackupSettings,
     BackupStatus,
 )
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
@@ -136,7 +137,11 @@ class BackupFollower:
     async def _archive(self) -> None:
         settings, backend, config = await read_settings(self._client), self._backend, self._config
         cluster_id = backend.group.status().cluster_id
-        if settings is None or not settings.is_active_in(f"{cluster_id:016x}"):
+        if settings is None:
+            return
+        if config.own_dir is not None:
+            await self._finish_restore(settings, cluster_id, config.own_dir)
+        if not settings.is_active_in(f"{cluster_id:016x}"):
             return
         # Most replicas never need this module, and importing it would block the event loop.
         module = await asyncio.to_thread(importlib.import_module, "controlplane.recovery.place_archive")
@@ -155,6 +160,21 @@ class BackupFollower:
         await module.PlaceArchive(
             settings, replica, self._client, lambda: self._status, clock=self._clock, rand=self._rand
         ).run()
+
+    async def _finish_restore(self, settings: BackupSettings, cluster_id: int, data_dir: Path) -> None:
+        """Continue the backups in the location from which this member was restored, if there is one."""
+        succession = await asyncio.to_thread(importlib.import_module, "controlplane.recovery.succession")
+        if (named := await asyncio.to_thread(succession.noted_location, data_dir)) is None:
+            return
+        if settings.enabled and not settings.is_active_in(f"{cluster_id:016x}"):
+            try:
+                continued = await succession.successor_settings(settings, named, cluster_id, self._clock)
+            except ConfigError as error:
+                log.error("event=backups_not_continued error=%r", str(error))
+            else:
+                if await read_settings(self._client) == settings:  # otherwise another member or the owner was faster
+                    await write_settings(self._client, continued)
+        await asyncio.to_thread(succession.forget_location, data_dir)
 
 
 async def _cancel(task: asyncio.Task[None] | None) -> None:

@@ -13,8 +13,7 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import Client, err, fail
 from controlplane.client.backup_objects import read_status
-from controlplane.kube.backups import BackupSettings, BackupStatus
-from controlplane.recovery.bucket import TOKEN
+from controlplane.kube.backups import BackupStatus
 
 __all__ = [
     "POLL_S",
@@ -22,7 +21,6 @@ __all__ = [
     "ProgressLines",
     "current_status",
     "given_secret",
-    "warn_about_token",
 ]
 
 POLL_S: Final = 0.05
@@ -51,14 +49,6 @@ def given_secret(key_file: Path | None, place: str) -> str:
             )
         text = click.prompt(f"Secret of {place}", hide_input=True, err=True)
     return identity_text(parse_identity(text))
-
-
-def warn_about_token(settings: BackupSettings) -> None:
-    if TOKEN in settings.environment:
-        err.print(
-            f"! the bucket's credentials are temporary ({TOKEN}), and backups fail when they expire. Before that, "
-            "run `qd backup enable` with new or permanent credentials"
-        )
 
 
 class ProgressLines:

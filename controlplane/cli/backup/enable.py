@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -16,16 +15,13 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic, repository_in
-from controlplane.cli.backup.common import current_status, given_secret, warn_about_token
+from controlplane.cli.backup.common import current_status, given_secret
 from controlplane.cli.backup.requests import save_objects
-from controlplane.cli.common import Client, CliSettings, coroutine, err, fail, find_folder, settings_of
+from controlplane.cli.backup_location import cluster_id_of, save_cluster_keys, warn_about_token
+from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.options import Seconds
-from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import definitions, read_settings, write_settings
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
-from controlplane.local.cluster import LocalCluster
-from controlplane.machine.backups import ClusterKeys, save_keys_in
-from controlplane.machine.settings import MachineSettings, default_folder
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.recovery.config import KEEP, KeepRules
 from controlplane.recovery.encryption import new_identity
@@ -34,7 +30,6 @@ from controlplane.recovery.object_store import is_url
 from controlplane.recovery.place import BackupPlace, credentials_in, keys_of, place_named
 from controlplane.recovery.repository import Repository, clusters
 
-_STATUS_MS: Final = 10_000
 _PERIOD: Final = Seconds("5s", "366d", is_whole=True)
 
 
@@ -64,7 +59,7 @@ async def enable(
     repository_in(place, {})
     async with settings_of(context).connected() as client:
         before = await read_settings(client) or BackupSettings()
-        cluster_id = await _cluster_id(settings_of(context))
+        cluster_id = await cluster_id_of(settings_of(context))
         lineage = (await client.get(Namespace, NAMESPACE)).metadata.uid
         settings = replace(
             before, place=place, environment=credentials_in(os.environ, place, before), enabled=True,
@@ -87,7 +82,7 @@ async def enable(
         if not before.key:  # store the new secret before anything is encrypted with it
             await write_settings(client, replace(settings, enabled=False))
         settings = replace(settings, node_key_id=await _prepare_repository(settings))
-        await asyncio.to_thread(_save_keys, settings_of(context), settings)
+        await asyncio.to_thread(save_cluster_keys, settings_of(context), settings)
         for definition in definitions():
             await client.apply(definition)
         await write_settings(client, settings)
@@ -108,18 +103,6 @@ def _changes(every: int | None, trial_every: int | None, keep: str | None) -> di
         rules = KeepRules.parse(keep)
         changes |= {"keep_last": rules.last, "keep_hourly": rules.hourly, "keep_daily": rules.daily, "spared_ms": 0}
     return changes
-
-
-async def _cluster_id(cli: CliSettings) -> int:
-    async def ask(endpoint: str) -> int:
-        async with OperatorClient(endpoint, timeout_ms=_STATUS_MS, credentials=cli.credentials()) as replica:
-            return (await replica.status()).cluster_id
-
-    *others, last = cli.resolve_endpoints()
-    for endpoint in others:
-        with suppress(ApiError):  # the next replica may answer
-            return await ask(endpoint)
-    return await ask(last)
 
 
 def _take_place(settings: BackupSettings, key_file: Path | None, lineage: str = "") -> BackupSettings:
@@ -184,20 +167,6 @@ async def _prepare_repository(settings: BackupSettings) -> str:
         file.flush()
         await restic.run("key", "add", "--user", "agents", "--new-password-file", file.name)
     return min(await key_ids() - keys)
-
-
-def _save_keys(cli: CliSettings, settings: BackupSettings) -> None:
-    """Save the keys of the cluster in this folder or on this machine. Machines also save them by themselves."""
-    folder, endpoints = cli.folder or find_folder() or default_folder(), set(cli.resolve_endpoints())
-    if LocalCluster.exists(folder):
-        spec = LocalCluster.open(folder).spec
-        if endpoints <= set(spec.endpoints):
-            keys = ClusterKeys({"cluster_cidr": spec.cluster_cidr, "service_cidr": spec.service_cidr}, {})
-            BackupPlace(settings).save_cluster_keys(keys.encode())
-        return
-    machine = MachineSettings.load(folder) if os.access(folder / "machine.json", os.R_OK) else None
-    if machine is not None and machine.replica and endpoints <= set(machine.replicas):
-        save_keys_in(settings, machine, folder)
 
 
 async def _confirm(client: Client, settings: BackupSettings) -> None:

@@ -13,11 +13,13 @@ from controlplane.cli.common import EXIT_REFUSED, coroutine, settings_of
 from controlplane.cli.global_options import given_namespace
 from controlplane.cli.options import offer_namespaces, output_option
 from controlplane.cli.tables import table
-from controlplane.client.backup_objects import OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
-from controlplane.kube.backup_health import problems_of, summary_of
+from controlplane.client.backup_objects import CLAIMS, OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
+from controlplane.client.storage_objects import read
+from controlplane.kube.backup_health import gaps_of, problems_of, summary_of
 from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, moment_text, node_of, size_text, span_text
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.volume_history import ReplacedFiles, history_of
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 
 __all__ = ["list_", "status"]
 
@@ -68,7 +70,7 @@ async def list_(context: click.Context, namespace: str | None, output: str) -> N
 
 @click.command()
 @output_option
-@click.option("--check", is_flag=True, help="Exit with code 1 if there is a problem.")
+@click.option("--check", is_flag=True, help="Exit with code 1 if there is a problem, or data without a backup.")
 @click.pass_context
 @coroutine
 async def status(context: click.Context, output: str, check: bool) -> None:
@@ -80,9 +82,12 @@ async def status(context: click.Context, output: str, check: bool) -> None:
         state = await current_status(client)
         backups = await list_backups(client, state.plan.place_id)
         volumes = [one for one in await list_local_volumes(client) if claim_of(one)]
+        claims = await list_objects(client, CLAIMS)
+    saved = {one.metadata.name for one in volumes if current_backup(one, backups) is not None}
+    gaps = gaps_of(state, filter(None, (read(one, PersistentVolumeClaim) for one in claims)), saved)
     volumes = [one for one in volumes if _is_in(given_namespace(context), claim_of(one))]
     now_ms = SystemClock().wall_ms()
-    problems = [f"{one.what}. {one.remedy}" for one in problems_of(state, now_ms)]
+    problems = [f"{one.what}. {one.remedy}" for one in (*problems_of(state, now_ms), *gaps)]
     current = [(volume, current_backup(volume, backups)) for volume in sorted(volumes, key=claim_of)]
     replaced = [(claim_of(volume), files) for volume, _ in current for files in history_of(volume).replaced]
     if output == "json":

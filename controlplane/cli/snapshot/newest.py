@@ -3,6 +3,7 @@ that the backups know. All functions block."""
 
 from __future__ import annotations
 
+import shlex
 import tempfile
 from pathlib import Path
 
@@ -62,7 +63,12 @@ def settle_installation(
     if newest is not None:
         kept, differences = choices.decide(newest.without(API_ADDRESS, ADDRESSES), kept, has_machines=False)
     encryption = read_encryption(choices.encryption_config)
-    settings = InstallationObjects(kept.keys, encryption).backup_settings()
+    settings = InstallationObjects(kept.keys, encryption).shown_backup_settings()
+    if named is None and settings is not None and settings.enabled:
+        differences.append(
+            f"turns backups off until you run `qd backup enable {shlex.quote(settings.place)}`, because it did not "
+            "read that location"
+        )
     if named is not None and settings is not None:
         if not settings.enabled:
             differences.append("leaves backups disabled, as they last were; `qd backup enable` turns them on")

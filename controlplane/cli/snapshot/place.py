@@ -16,6 +16,7 @@ from controlplane.cli.common import CliSettings, err, find_folder
 from controlplane.local.cluster import LocalCluster
 from controlplane.machine.settings import backups_of, default_folder
 from controlplane.recovery.encryption import parse_recipient, read_identities, read_recipients
+from controlplane.recovery.lineage import backup_periods
 from controlplane.recovery.object_store import is_url, open_objects
 from controlplane.recovery.point_in_time import choose_cluster
 from controlplane.recovery.repository import BackupKeys, Repository
@@ -54,11 +55,13 @@ def is_repository(location: str) -> bool:
     return location.endswith("/") or Path(location).is_dir()
 
 
-def open_repository(location: str, cluster: str | None, keys: BackupKeys | None = None) -> Repository:
-    """Return the backups of one cluster.
+def open_repository(
+    location: str, cluster: str | None, keys: BackupKeys | None = None, *, may_guess: bool = True
+) -> Repository:
+    """Return the backups of one cluster. With ``may_guess``, that is the newest of several.
 
     Raises:
-        ConfigError: the id is not a number, or the location cannot contain backups.
+        ConfigError: the id is not a number or is ambiguous, or the location cannot contain backups.
         NotCoveredError: there are no backups.
         StorageError: the store cannot be reached.
     """
@@ -66,6 +69,9 @@ def open_repository(location: str, cluster: str | None, keys: BackupKeys | None 
         raise ConfigError(f"{location} is a file, but must be a folder of backups")
     objects = open_objects(location)
     chosen, note = choose_cluster(objects, cluster)
+    if note and not may_guess:
+        choices = "".join(f"\n  --cluster {one}" for one in backup_periods(objects))
+        raise ConfigError(f"{objects.url} has backups of several clusters. Choose one:{choices}")
     if note:
         err.print(note)
     return Repository(objects, chosen, keys)

@@ -8,7 +8,7 @@ import click
 
 from controlplane.cli.common import coroutine, err, settings_of
 from controlplane.cli.options import Seconds, confirm, destructive_options, wants_questions
-from controlplane.cli.snapshot.place import CLUSTER_OPTION, local_place, open_repository
+from controlplane.cli.snapshot.place import local_place, open_repository
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.retention import prune
 
@@ -28,7 +28,7 @@ from controlplane.recovery.retention import prune
 @click.option(
     "--older-than", type=Seconds(is_whole=True, needs_unit=True), help="Keep all snapshots younger than this: 30d, 12h."
 )
-@CLUSTER_OPTION
+@click.option("--cluster", metavar="ID", help="Cluster id; required if several clusters have backups there.")
 @destructive_options
 @click.pass_context
 @coroutine
@@ -50,7 +50,7 @@ async def prune_(
     """
     keep = KeepRules(keep_last, keep_hourly, keep_daily, older_than)
     keep.validate()
-    repository = open_repository(place or local_place(settings_of(context)), cluster)
+    repository = open_repository(place or local_place(settings_of(context)), cluster, may_guess=False)
     now_ms = time.time_ns() // 1_000_000
     if not (yes or dry_run) and wants_questions():
         plan = prune(repository, keep, now_ms, dry_run=True)

@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -33,13 +34,14 @@ from controlplane.cli.local_restore import restore_local
 from controlplane.cli.options import command_line, context_note, destructive_options, may_proceed, offer_namespaces
 from controlplane.cli.restore_choices import choice_options, print_settings
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
-from controlplane.client import ApiError, OperatorClient
+from controlplane.client import ApiError, OperatorClient, UnavailableError
 from controlplane.config import parse_initial_cluster
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.local.cluster import LocalCluster
 from controlplane.recovery.bolt_file import is_bolt_file
 
 if TYPE_CHECKING:
+    from controlplane.kube.backups import BackupSettings
     from controlplane.kube.kinds import KindInfo
     from controlplane.recovery.objects.plan import ObjectStep
     from controlplane.recovery.resources import ObjectId
@@ -60,7 +62,9 @@ if TYPE_CHECKING:
 @click.option("--object", "objects", multiple=True, metavar="KIND/NAME", help="Restore only this object; repeatable.")
 @click.option("--no-undo", is_flag=True, help="Do not save the present state of a running cluster first.")
 @click.option(
-    "--force", is_flag=True, help="Also restore another cluster's snapshot, or one that turns authentication on or off."
+    "--force",
+    is_flag=True,
+    help="Also restore another cluster's snapshot, one that turns authentication on or off, or while volumes move.",
 )
 @click.option("--name", help="Name of a member: write the data directory for this member only.")
 @click.option(
@@ -103,7 +107,8 @@ async def restore(
     damaged, if it belongs to another cluster (--force), or if a replica lacks space or the encryption keys.
 
     The installation stays as it is now: the settings of backups, addresses, nodes, keys and revocations. The command
-    prints where the snapshot differs.
+    prints where the snapshot differs. If SOURCE is a location of `qd backup enable`, a cluster without backups of its
+    own continues them there, unless another cluster still does.
 
     If no replica runs, the restore creates a new cluster. It restores a local cluster completely. For members on other
     machines, run it once for each with --name, --data-dir, --initial-cluster and --cluster-token, then start them.
@@ -127,13 +132,16 @@ async def restore(
         await restore_local(local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run, choices=choices)
         return
     chosen = Source(source, to_revision, to_time, key_file, cluster)
-    async with snapshot_file(chosen) as path:
+    async with snapshot_file(chosen, is_strict=True) as path:
         if namespace or objects:
             await _restore_part(
                 settings_of(context), path, chosen, namespace or "default", objects, dry_run=dry_run, yes=yes,
                 no_undo=no_undo, encryption_config=encryption_provider_config,
             )  # fmt: skip
         else:
+            from controlplane.recovery.succession import location_at  # a slow import
+
+            choices = replace(choices, location=await asyncio.to_thread(location_at, source))
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
             await _restore_all(
                 settings_of(context), path, chosen, seed, choices,
@@ -164,7 +172,7 @@ async def _restore_all(
         if dry_run:
             _check_seed(path, name, data_dir, initial_cluster, cluster_token)
         if may_proceed(f"write the data of member {name} to {data_dir}", dry_run=dry_run, yes=True):
-            _seed(path, name, data_dir, initial_cluster, cluster_token)
+            _seed(path, name, data_dir, initial_cluster, cluster_token, choices.location)
         return
     endpoints = [] if _nothing_runs(settings) else await _serving(settings)
     if endpoints:
@@ -219,6 +227,21 @@ async def _serving(settings: CliSettings) -> list[str]:
     return sorted(endpoints, key=lambda endpoint: not up[endpoints.index(endpoint)])
 
 
+def _without_majority(why: str, said: str, settings: CliSettings) -> str:
+    if (local := settings.local_at(settings.endpoints)) is not None:
+        running = (one.name for one in local.spec.replicas if local.processes.pid(one.name))
+        anew = f"run `{'; '.join(f'qd local stop {name}' for name in running)}`, and repeat this command"
+    else:
+        anew = (
+            f"stop all replicas. Then run `qd server --restore {said}` on a new machine, or, for replicas that you "
+            "start by hand, repeat this command"
+        )
+    return (
+        f"nothing was changed: a replica runs, but the cluster does not serve ({why}). A restore into a running "
+        f"cluster needs a majority of its replicas; see `qd status`. If their data is lost, {anew}"
+    )
+
+
 def _by_hand(said: str, settings: CliSettings) -> str:
     return (
         f"no control-plane replica answers ({', '.join(settings.resolve_endpoints())}), and there is no local cluster "
@@ -243,8 +266,12 @@ async def _restore_live(
 
     plan = await asyncio.to_thread(plan_of, path)
     taken = datetime.fromtimestamp(plan.info.header.created_at_ms / 1000, UTC)
-    differences = await preview_live(plan, endpoints, credentials=settings.credentials(), force=force, choices=choices)
-    await _wait_for_volumes(settings)
+    credentials = settings.credentials()
+    try:
+        differences = await preview_live(plan, endpoints, credentials=credentials, force=force, choices=choices)
+    except UnavailableError as error:
+        raise UnavailableError(error.code, _without_majority(error.message, source.words(), settings)) from error
+    await _wait_for_volumes(settings, force=force)
     action = (
         f"replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
         f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}"
@@ -269,10 +296,21 @@ async def _restore_live(
                 if line not in differences:  # the installation has changed since the question
                     err.print(f"the restore {line}")
             _report(restored, taken, time.monotonic() - began)
+    await _resume_backups(settings, choices.location)
 
 
-async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None:
-    """Wait until the place knows the directory of each volume. If it does not, only warn: the restore may be urgent."""
+async def _resume_backups(settings: CliSettings, location: BackupSettings | None) -> None:
+    from controlplane.cli.backup_location import cluster_id_of, resume_backups, save_cluster_keys
+
+    try:
+        async with settings.connected() as client:
+            await resume_backups(client, await cluster_id_of(settings), location, partial(save_cluster_keys, settings))
+    except ApiError as error:
+        err.print(f"! the state is restored, but its backups cannot be checked; see `qd backup status`: {error}")
+
+
+async def _wait_for_volumes(settings: CliSettings, *, force: bool, patience_s: int = 30) -> None:
+    """Wait until the place knows the directory of each volume. Raises ConfigError if it does not, unless forced."""
     from controlplane.client.backup_objects import are_volumes_settled  # a slow import
 
     client = settings.client()
@@ -288,6 +326,11 @@ async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None
         why = f"the volumes cannot be checked: {error}"
     finally:
         await client.close()
+    if not force:
+        raise ConfigError(
+            f"nothing was changed, because {why}. After the restore, a pod could get the earlier files of its volume. "
+            "See `qd backup status`; if the restore cannot wait, add --force"
+        )
     err.print(f"! {why}. After the restore, a volume may name an earlier directory; see `qd backup status`")
 
 
@@ -343,8 +386,12 @@ def _check_seed(path: Path, name: str, data_dir: Path, initial_cluster: str, clu
         raise ConfigError(f"{data_dir} already holds data; restore into an empty directory")
 
 
-def _seed(path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_token: str) -> None:
+def _seed(
+    path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_token: str, location: BackupSettings | None
+) -> None:
+    from controlplane.cli.backup_location import say_backups_are_off
     from controlplane.recovery.restore import restore_member
+    from controlplane.recovery.succession import note_location
 
     restored = restore_member(
         path, data_dir, name=name, members=parse_initial_cluster(initial_cluster), cluster_token=cluster_token
@@ -353,6 +400,13 @@ def _seed(path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_t
         f"{name}: {restored.keys} keys of revision {restored.snapshot_revision}, going on at {restored.revision}; "
         f"state hash {restored.state_hash}"
     )
+    if restored.backup_location and location is not None:
+        note_location(data_dir, location)
+        err.print(f"backups continue in {location.place} once the members run, unless another cluster writes there")
+    elif restored.backup_location:
+        say_backups_are_off(restored.backup_location, "it was not restored from that location")
+    elif location is not None:
+        say_backups_are_off(location.place, "they were disabled")
 
 
 # -- restore a namespace or single objects ---------------------------------------------------------------------------

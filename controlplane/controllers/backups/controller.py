@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import filterfalse
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
@@ -27,6 +28,7 @@ from controlplane.controllers.backups.upkeep import PlaceUpkeep
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.storage.volumes import NodeCalls
 from controlplane.kube.backups import (
+    EXCLUDE,
     NAME,
     NAMESPACE,
     RESTORE,
@@ -64,6 +66,10 @@ _PLACE_AGAIN_S: Final = 10.0
 _RELOAD_S: Final = 300.0
 #: The report has at most this many messages of each kind.
 _MESSAGES_MAX: Final = 100
+_FOREIGN: Final = (
+    "only volumes of the StorageClass local are backed up; move its data to one, or save it in another way and "
+    f"annotate the claim with {EXCLUDE}=true"
+)
 
 
 class _Parts:
@@ -248,15 +254,16 @@ class BackupController(Controller):
         parts.replaced.report()
         if term.settings.enabled:
             parts.saves.report(protected)
+            unprotected = filterfalse(inventory.has_opted_out, inventory.foreign_volumes())
+            report.failures.update(dict.fromkeys(map(claim_of, unprotected), _FOREIGN))
             if not catalog.is_own:
                 why = "the cluster was restored, and makes no backups until you run `qd backup enable` again"
                 report.failures[SUSPENDED] = why
             elif catalog.failure:
                 report.failures["the list of backups"] = f"cannot be compared with the location: {catalog.failure}"
         notes = report.notes
-        opted_out = filter(inventory.has_opted_out, inventory.volumes().values())
+        opted_out = filter(inventory.has_opted_out, (*inventory.volumes().values(), *inventory.foreign_volumes()))
         notes |= dict.fromkeys(map(claim_of, opted_out), "has opted out of backups")
-        notes |= dict.fromkeys(inventory.foreign_claims(), "is not backed up: agents do not manage its volume")
         for other in catalog.others:
             notes[f"cluster {other}"] = f"keeps backups in this location; if it is gone, run `qd backup adopt {other}`"
         backups = [(volume, catalog.current(volume)) for group in protected for volume in group]
@@ -287,4 +294,5 @@ def _repository(settings: BackupSettings) -> ResticRepository:
 
 
 def _limited(messages: Mapping[str, str]) -> dict[str, str]:
-    return {key: messages[key][:1_000] for key in sorted(messages)[:_MESSAGES_MAX]}
+    keys = sorted(messages, key=lambda key: ("/" in key, key))  # messages about claims displace no others
+    return {key: messages[key][:1_000] for key in keys[:_MESSAGES_MAX]}

@@ -83,10 +83,10 @@ class VolumeInventory:
         claim = self.claim(volume)
         self._env.events.event(volume if claim is None else claim, type_, reason, text)
 
-    def foreign_claims(self) -> list[str]:
-        """The claims of volumes that agents do not manage, such as host paths and NFS."""
+    def foreign_volumes(self) -> list[PersistentVolume]:
+        """The claimed volumes that agents do not manage, such as host paths and NFS."""
         foreign = (volume for name, volume in self._stored.volumes.items() if name not in self._cached)
-        return [claim_of(volume) for volume in foreign if self.claim(volume) is not None]
+        return [volume for volume in foreign if self.claim(volume) is not None]
 
     def claim(self, volume: PersistentVolume) -> PersistentVolumeClaim | None:
         claim = self._stored.claims.get(claim_of(volume))

@@ -372,3 +372,29 @@ def test_a_trial_becomes_overdue_without_any_report() -> None:
         return sum(one.cause == "backup_trial_overdue" for one in problems_of(status, hours * HOUR_MS))
 
     assert (overdue(30), overdue(40)) == (0, 2)
+
+
+HOST_PATH = """
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: host}
+spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, hostPath: {path: /srv}, storageClassName: manual}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: files}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}, storageClassName: manual, volumeName: host}
+"""
+
+
+async def test_a_claim_on_a_host_path_is_a_failure_until_it_is_excluded() -> None:
+    async with database() as rig:
+        for manifest in HOST_PATH.split("---"):
+            await rig.f.apply(manifest)
+        await rig.f.pass_time(4)
+        assert EXCLUDE in (await rig.status()).volumes.failures["default/files"]
+        await rig.f.client.patch(
+            stored.CLAIMS, "files", {"metadata": {"labels": {EXCLUDE: "true"}}}, namespace="default"
+        )
+        await rig.f.pass_time(4)
+        assert (await rig.status()).volumes.failures == {}
