@@ -71,7 +71,7 @@ def test_a_full_list_replaces_and_a_delta_adds() -> None:
 
 
 def test_a_pod_with_a_claim_starts_only_when_its_namesake_has_stopped() -> None:
-    restored = make_pod("a", uid="restored")
+    restored = make_pod("a", uid="uid-restored")
     stopping = LocalPod(A, stopping=True, grace_s=REMOVED_GRACE_S)
     assert reconcile(desired(restored), {"uid-a": stopping}) == [Start(restored)]
     restored.spec.volumes.add(name="data").volumeSource.persistentVolumeClaim.claimName = "data-a"
