@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from controlplane.base.releases import why_too_old
 from controlplane.pb.quarterdeck.internal.v1.peers_pb2 import RosterEntry
-from controlplane.transport.builds import ask_build
+from controlplane.transport.builds import build_at
 
 __all__ = ["OldReplicas"]
 
@@ -31,5 +30,4 @@ class OldReplicas:
         await asyncio.gather(*(self._ask(one) for one in running if self._reported.get(one.token) == ""))
 
     async def _ask(self, entry: RosterEntry) -> None:
-        with suppress(TimeoutError):  # the next call asks again
-            self._reported[entry.token] = await ask_build(entry.metrics_endpoint)
+        self._reported[entry.token] = await build_at(entry.metrics_endpoint)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.releases import why_too_old
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import NodeSpec, ReplicaSpec
-from controlplane.transport.builds import ask_build
+from controlplane.transport.builds import build_at
 
 __all__ = ["refuse_old_processes"]
 
@@ -25,6 +24,4 @@ async def refuse_old_processes(cluster: LocalCluster) -> None:
 
 
 async def _why_too_old(process: ReplicaSpec | NodeSpec) -> str:
-    with suppress(TimeoutError):
-        return why_too_old(process.name, await ask_build(process.metrics))
-    return ""
+    return why_too_old(process.name, await build_at(process.metrics))

@@ -15,7 +15,7 @@ import os
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
@@ -45,7 +45,7 @@ from controlplane.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.machine.succession import save_proofs
 from controlplane.machine.tokens import JoinToken, authorities_of, authority_digest
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
-from controlplane.transport.builds import ask_build
+from controlplane.transport.builds import build_at
 from controlplane.transport.tls import Reloader, TlsFiles, client_context, identity_of, revoked_names_of
 
 __all__ = [
@@ -167,9 +167,8 @@ async def _build_beside(entrance: str) -> str:
     """Ask the replica beside a join server for its build, which join servers up to 0.9.0 do not state."""
     host, port = split_address(entrance)
     address = MachineSettings("", host, port).http
-    with suppress(TimeoutError):
-        if build := await ask_build(address):
-            return build
+    if build := await build_at(address):
+        return build
     raise JoinError(
         f"the replica at {address} does not tell its release, so nothing was changed: check that it runs and that "
         "this port is open, or use the address of another machine"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import subprocess
 import sys
 from contextlib import suppress
@@ -19,6 +18,7 @@ from controlplane.local.procfs import catches
 from controlplane.local.programs import environment
 from controlplane.machine.running import COMMAND, MAKE_ROOM, agent_argv, processes_of, replica_argv
 from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.transport.builds import build_at
 
 __all__ = ["build_at", "command_of", "is_installed_build", "is_serving", "try_programs"]
 
@@ -77,12 +77,6 @@ async def try_programs(folder: Path, machine: MachineSettings) -> None:
         raise ConfigError(
             f"the installed release does not start with these options (python -m {module}): {said}. Nothing was changed"
         )
-
-
-async def build_at(address: str) -> str:
-    """Return the build of a process, which its HTTP port reports. Empty if the process does not answer."""
-    answer = await _answer(address, "version")
-    return str(json.loads(answer)["gitVersion"]).removeprefix("v") if answer else ""
 
 
 async def _answer(address: str, path: str) -> str:

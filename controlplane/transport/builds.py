@@ -5,9 +5,17 @@ from __future__ import annotations
 import ssl
 from typing import Final
 
-__all__ = ["ask_build"]
+__all__ = ["ask_build", "build_at"]
 
 _ASK_S: Final = 2.0
+
+
+async def build_at(address: str) -> str:
+    """Return the build of the process with this HTTP port, or an empty string if the process does not answer."""
+    try:
+        return await ask_build(address)
+    except TimeoutError:
+        return ""
 
 
 async def ask_build(address: str, tls: ssl.SSLContext | None = None) -> str:

@@ -207,7 +207,7 @@ async def test_a_machine_that_may_be_too_old_is_refused_and_changes_nothing(
 @pytest.mark.parametrize(("reported", "said"), [("0.8.0+0123456789", "runs 0.8.0"), ("", "does not tell its release")])
 async def test_a_machine_does_not_join_a_cluster_that_may_be_too_old(token, monkeypatch, reported, said) -> None:
     monkeypatch.setattr("controlplane.machine.join_server.version", str)
-    monkeypatch.setattr(newcomer, "ask_build", AsyncMock(return_value=reported))
+    monkeypatch.setattr(newcomer, "build_at", AsyncMock(return_value=reported))
     with pytest.raises(JoinError, match=said):
         await verify_machine(FIRST, token, SystemClock())
 
