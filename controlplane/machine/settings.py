@@ -60,7 +60,8 @@ __all__ = [
 
 PORT: Final = 7409
 _PORTS: Final = 6
-_FORMAT: Final = 1
+#: Format 2 adds ``stop_pods``. A file without it keeps format 1, which 0.9.0 reads.
+_FORMAT: Final = 2
 #: A file of its own, because older releases refuse a ``machine.json`` with unknown keys.
 _SHARED_FILE: Final = "cluster-settings.json"
 _NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9]{0,45}[a-z0-9])?")
@@ -224,7 +225,8 @@ class MachineSettings:
             if not own[key]:
                 del own[key]
         write_private(folder / _SHARED_FILE, json.dumps(self.cluster.encode(), indent=1).encode())
-        write_private(folder / "machine.json", json.dumps({"version": _FORMAT, **own}, indent=1).encode())
+        version = _FORMAT if "stop_pods" in own else 1
+        write_private(folder / "machine.json", json.dumps({"version": version, **own}, indent=1).encode())
 
     @classmethod
     def load(cls, folder: Path) -> Self | None:

@@ -9,6 +9,7 @@ import pytest
 
 from chaos import releases
 from controlplane.base.releases import PREVIOUS
+from controlplane.machine.settings import MachineSettings
 from tests.e2e.support import WEB, Qd
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -32,3 +33,11 @@ def test_a_local_cluster_returns_to_the_last_release_and_is_upgraded_again(tmp_p
             assert {kind: uids(qd, kind) for kind in before} == before
     finally:
         qd.clean_up()
+
+
+def test_the_last_release_says_why_it_refuses_a_machine_that_stops_its_pods(tmp_path: Path) -> None:
+    qd = Qd(tmp_path)
+    qd.environment["PYTHONPATH"] = str(releases.source_of(PREVIOUS.number, tmp_path / "release"))
+    MachineSettings("m1", "127.0.0.1", leave_pods=False).save(qd.root)
+    done = qd.run("upgrade", "--dry-run")
+    assert (done.returncode, "has format version 2" in done.stderr) == (2, True), done.stderr

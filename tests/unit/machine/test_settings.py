@@ -66,8 +66,8 @@ def test_settings_that_cannot_work_are_refused(wrong: dict[str, Any]) -> None:
 def test_a_damaged_file_and_one_of_a_newer_version_are_refused(tmp_path: Path) -> None:
     MACHINE.save(tmp_path)
     path = tmp_path / "machine.json"
-    path.write_text(json.dumps({**json.loads(path.read_text()), "version": 2}))
-    with pytest.raises(ConfigError, match="format version 2, but this program reads only up to 1"):
+    path.write_text(json.dumps({**json.loads(path.read_text()), "version": 99}))
+    with pytest.raises(ConfigError, match="format version 99, but this program reads only up to 2"):
         MachineSettings.load(tmp_path)
     for text in ("{", "[]", '{"version": 1, "unknown": 1}'):
         path.write_text(text)
