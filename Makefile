@@ -170,7 +170,7 @@ scale: setup ## Fill a cluster with simulated nodes and pods, and kill its leade
 ## SCALE=--help            more options
 	@$(BIN)/python -m tools.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,STORE,--store $(STORE)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
 
-dr-drill: setup-dev ## Rehearse disasters and time each recovery; about 15 minutes
+dr-drill: setup-dev ## Rehearse disasters and time each recovery; about 22 minutes
 ## DRILL=--help            options
 	@$(BIN)/python -m tools.drill $(DRILL)
 
