@@ -37,6 +37,7 @@ done
 for name in passwd group nsswitch.conf ld.so.cache ld.so.conf ld.so.conf.d alternatives localtime os-release; do
   [ ! -e /etc/$name ] || cp -a /etc/$name etc/
 done
+chmod 1777 tmp; mkdir etc/tmpfiles.d; ln -s /dev/null etc/tmpfiles.d/tmp.conf  # the programs may be in /tmp
 echo machine-1 >etc/hostname; echo 127.0.0.1 localhost >etc/hosts; : >etc/machine-id
 for unit in systemd-udevd.service systemd-udev-trigger.service systemd-udevd-kernel.socket \
   systemd-udevd-control.socket systemd-modules-load.service systemd-sysctl.service systemd-binfmt.service \
@@ -74,7 +75,7 @@ mount -t sysfs -o ro sysfs sys; mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 dev dev; mkdir dev/pts dev/shm
 for name in null zero full random urandom tty; do touch dev/$name; mount --bind /dev/$name dev/$name; done
 mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts; ln -s pts/ptmx dev/ptmx; ln -s /proc/self/fd dev/fd
-for name in dev/shm run tmp; do mount -t tmpfs tmpfs $name; done
+for name in dev/shm run; do mount -t tmpfs tmpfs $name; done
 hostname machine-1; ip link set lo up
 pivot_root . mnt; cd /; umount -l /mnt
 exec env -i container=other PATH=/usr/sbin:/usr/bin setpriv --bounding-set -sys_time,-sys_module,-syslog \
