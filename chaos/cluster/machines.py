@@ -31,7 +31,7 @@ from controlplane.local import etcd
 from controlplane.local.hosts import OUTSIDE, Hosts
 from controlplane.local.ports import free_port
 from controlplane.local.processes import Processes
-from controlplane.local.procfs import boot_id
+from controlplane.local.procfs import boot_id, catches
 from controlplane.local.spec import STORE_VARIABLE
 from node.layout import Layout
 from node.runtime import procs
@@ -336,9 +336,11 @@ class Machines:
         process.kill()
         process.wait()
 
-    def stop(self, name: str, signum: signal.Signals = signal.SIGPWR) -> int:
+    def stop(self, name: str, signum: signal.Signals | None = None) -> int:
         """Stop the command with its pods as at a shutdown, or send it another signal. Return its exit code."""
-        self._running[name].send_signal(signum)
+        process = self._running[name]
+        shutdown = signal.SIGPWR if catches(process.pid, signal.SIGPWR) else signal.SIGTERM  # for 0.9.0
+        process.send_signal(signum or shutdown)
         return self._wait_exit(name)
 
     def _wait_exit(self, name: str) -> int:
