@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from controlplane.base.rand import SeededRand
+from controlplane.client.shared import SharedInformers
+from controlplane.cloud.manager import CloudControllers
+from controlplane.cloud.provider import CloudProvider
 from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 from tests.fakes.api import FakeApi
 
@@ -58,3 +63,16 @@ class World:
         found = self.api.peek(Service, "web", "default")
         assert found is not None
         return found
+
+
+@asynccontextmanager
+async def at_work(world: World, provider: Callable[[], CloudProvider]) -> AsyncIterator[None]:
+    caches = SharedInformers(world.api, clock=world.api.clock, rand=SeededRand(1))
+    controllers = CloudControllers(provider, world.api, caches, events=world.events, clock=world.api.clock)
+    tasks = [asyncio.create_task(caches.run())]
+    await caches.wait_synced()
+    tasks.append(asyncio.create_task(controllers.run()))
+    yield
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
@@ -14,27 +13,14 @@ from controlplane.client.shared import SharedInformers
 from controlplane.cloud import node_marks
 from controlplane.cloud.local import LocalProvider
 from controlplane.cloud.manager import CloudControllers
-from controlplane.cloud.provider import CloudError, CloudProvider, Instance, NodeGroup
+from controlplane.cloud.provider import CloudError, Instance, NodeGroup
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
-from tests.unit.cloud.manager_support import World, shown
+from tests.unit.cloud.manager_support import World, at_work, shown
 from tests.unit.cloud.node_groups_support import machine, waiting
 from tests.unit.controllers.objects import node, pod
 
 ZONE = "topology.kubernetes.io/zone"
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
-
-
-@asynccontextmanager
-async def at_work(world: World, provider: Callable[[], CloudProvider]) -> AsyncIterator[None]:
-    caches = SharedInformers(world.api, clock=world.api.clock, rand=SeededRand(1))
-    controllers = CloudControllers(provider, world.api, caches, events=world.events, clock=world.api.clock)
-    tasks = [asyncio.create_task(caches.run())]
-    await caches.wait_synced()
-    tasks.append(asyncio.create_task(controllers.run()))
-    yield
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @pytest.fixture

@@ -13,8 +13,7 @@ import pytest
 from controlplane.cloud.provider import CloudError, CloudProvider, Instance, NodeGroup
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from tests.unit.cloud.elastic_support import Cloud, Site, play
-from tests.unit.cloud.manager_support import World
-from tests.unit.cloud.test_manager import at_work
+from tests.unit.cloud.manager_support import World, at_work
 from tests.unit.controllers.objects import node
 
 GROUP = NodeGroup("g", (), 1, 3, scan_interval_s=10)
