@@ -13,6 +13,8 @@ export QD_STORE = etcd
 endif
 HOSTS ?= loopback
 CLUSTER_FILE := $(or $(QD_FOLDER),.quarterdeck)/cluster.json
+# `make cluster` applies its example only once, because a second time would undo the user's changes.
+HAS_EXAMPLE := $(or $(QD_FOLDER),.quarterdeck)/has-example
 # That of the cluster that is there.
 RUNTIME ?= $(if $(shell grep -s '"runtime": "cri"' $(CLUSTER_FILE)),cri,process)
 # Tests run the sources as they are, and CI makes nothing in the background.
@@ -80,7 +82,8 @@ cluster: setup ## Start a cluster on this computer, with an example web service
 ## HOSTS=loopback          links, or netns (root), allows network faults
 ## RUNTIME=process|cri     cri runs pods on containerd (root)
 ## QD_FOLDER=.quarterdeck  the folder of its files
-	@$(BIN)/qd local up $(LOCAL_UP) $(call said,RUNTIME,--runtime $(RUNTIME)) --apply examples/$(if $(filter cri,$(RUNTIME)),images.yaml,web.yaml)
+	@$(BIN)/qd local up $(LOCAL_UP) $(call said,RUNTIME,--runtime $(RUNTIME)) $(if $(wildcard $(HAS_EXAMPLE)),,--apply examples/$(if $(filter cri,$(RUNTIME)),images.yaml,web.yaml))
+	@touch "$(HAS_EXAMPLE)"
 ifeq ($(NATIVE),auto)
 	@$(BIN)/python tools/native.py --beside $(or $(QD_FOLDER),.quarterdeck)
 endif

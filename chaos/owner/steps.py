@@ -62,7 +62,7 @@ _ON_REPLICA: Final = (
 _SLIPS: Final = ("", "", "", "repeat", "kill", "kill", "overlap", "overlap")
 
 _SCHEDULES: Final = ("--every 15s", "--every 30s", "--every 30s --trial-every 12h", "--every 1h")
-_RETENTIONS: Final = ("--keep last=1", "--keep last=40,daily=30")
+_RETENTIONS: Final = ("--keep last=1,daily=0", "--keep last=40,daily=30")
 _SAVE: Final = "snapshot save NEW-FILE"
 _CHANGES: Final = (
     ("backup enable NEW-LOCATION", "backup enable NEW-LOCATION --key-file NEW-SECRET"),

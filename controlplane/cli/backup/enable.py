@@ -37,7 +37,7 @@ _PERIOD: Final = Seconds("5s", "366d", is_whole=True)
 @click.argument("place", metavar="LOCATION")
 @click.option("--every", type=_PERIOD, help="Time between two backups of a volume. Default: 1h.")
 @click.option("--trial-every", type=_PERIOD, help="Time between two restore trials. Default: 24h.")
-@click.option("--keep", metavar="RULES", help=f"Backups to keep. Default: {KEEP}.")
+@click.option("--keep", metavar="RULES", help=f"Backups to keep. Later, unnamed rules stay. Default: {KEEP}.")
 @click.option("--key-file", type=click.Path(dir_okay=False, path_type=Path), help="Use the secret in this file.")
 @click.pass_context
 @coroutine
@@ -59,6 +59,8 @@ async def enable(
     repository_in(place, {})
     async with settings_of(context).connected() as client:
         before = await read_settings(client) or BackupSettings()
+        if keep is not None and before.key:  # a rule that is not named stays
+            changes = _changes(every, trial_every, f"{before.retention},{keep}")
         cluster_id = await cluster_id_of(settings_of(context))
         lineage = (await client.get(Namespace, NAMESPACE)).metadata.uid
         settings = replace(
@@ -79,13 +81,15 @@ async def enable(
                 f"! {place} lacks this cluster's earlier backups. If it is only not mounted, mount it, and repeat the "
                 "command with --key-file"
             )
+        stored = before
         if not before.key:  # store the new secret before anything is encrypted with it
-            await write_settings(client, replace(settings, enabled=False))
+            stored = replace(settings, enabled=False)
+            await write_settings(client, stored, before=before)
         settings = replace(settings, node_key_id=await _prepare_repository(settings))
         await asyncio.to_thread(save_cluster_keys, settings_of(context), settings)
         for definition in definitions():
             await client.apply(definition)
-        await write_settings(client, settings)
+        await write_settings(client, settings, before=stored)
         err.print("Keep this secret outside the cluster. Without it, nobody can read the backups:")
         click.echo(settings.key)
         if replace(settings, since_ms=before.since_ms) != before:
@@ -192,7 +196,7 @@ async def disable(context: click.Context) -> None:
     async with settings_of(context).connected() as client:
         await current_status(client)
         settings = await read_settings(client) or BackupSettings()
-        await write_settings(client, replace(settings, enabled=False))
+        await write_settings(client, replace(settings, enabled=False), before=settings)
     if settings.enabled:
         await settings_of(context).report(f"disabled the backups to {settings.place}")
     err.print(f"backups are disabled; {settings.place} keeps the existing ones")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -96,3 +97,14 @@ def test_the_settings_of_backups_are_not_written_over_newer_ones(rig: Rig, read:
         rig.do(write_settings(rig.client(), replace(read, every_s=60), before=read))
     rig.do(write_settings(rig.client(), replace(newer, every_s=60), before=newer))
     assert rig.do(read_settings(rig.client())) == replace(newer, every_s=60)
+
+
+def test_enabling_backups_again_changes_only_the_named_rule(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: ``--keep daily=30`` ended the other rules, and so deleted the backups of the last hours."""
+    for name, value in (("cluster_id_of", 1), ("_prepare_repository", ""), ("_confirm", None)):
+        monkeypatch.setattr(import_module("controlplane.cli.backup.enable"), name, AsyncMock(return_value=value))
+    monkeypatch.setattr(CliSettings, "report", AsyncMock())
+    rig.ok("backup", "enable", "place", "--keep", "last=3,hourly=5", "--every", "2h")
+    rig.ok("backup", "enable", "place", "--keep", "daily=30")
+    settings = rig.do(read_settings(rig.client()))
+    assert (settings.retention, settings.every_s) == ("last=3,hourly=5,daily=30", 7200)

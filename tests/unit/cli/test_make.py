@@ -34,9 +34,14 @@ def would_run(*words: str, env: dict[str, str] | None = None) -> list[str]:
         (("NODES=5", "TLS=off"), {}, ["--nodes", "5", "--no-tls"]),
     ],
 )
-def test_make_cluster_passes_on_what_was_said(words: tuple[str, ...], env: dict[str, str], said: list[str]) -> None:
+def test_make_cluster_passes_on_what_was_said(
+    words: tuple[str, ...], env: dict[str, str], said: list[str], tmp_path: Path
+) -> None:
     """Regression: ``PORT_BASE=9400 make cluster; make down; make cluster`` was refused."""
+    env = env | {"QD_FOLDER": str(tmp_path)}
     assert would_run("cluster", *words, env=env) == ["local", "up", *said, "--apply", "examples/web.yaml"]
+    (tmp_path / "has-example").touch()
+    assert would_run("cluster", *words, env=env) == ["local", "up", *said], "the user may have changed the example"
 
 
 @pytest.mark.parametrize(("target", "command"), [("chaos", ["all"]), ("soak", ["soak"])])
