@@ -30,9 +30,9 @@ _FOLLOWED: Final = re.compile(
 _PLACEHOLDER: Final = re.compile(r" (?!ADDRESS|TOKEN|CONT|(?<=recover --data-dir )DIR)[A-Z][A-Z-]+\b| --help")
 #: Advice for a loss, which the owner follows only after that loss. The owner wants no undo and no new cluster.
 _CONDITION: Final = re.compile(
-    r"\b(if [^,:]*\b(gone|lost|never|stolen|others|want|has the data)|to (go back|undo))\b", re.IGNORECASE
+    r"\b(if [^,:]*\b(gone|lost|never|stolen|others|want)|to (go back|undo))\b", re.IGNORECASE
 )
-_SUBJECT: Final = re.compile(r"\b(all|no machine|majority|data|disk|machine)\b")
+_SUBJECT: Final = re.compile(r"\b(all|majority|data|disk|machine)\b")
 #: A join server logs the advice that it has given to another machine.
 _FOR_ANOTHER: Final = re.compile(r"event=newcomer_refused .*")
 _MACHINE: Final = re.compile(r"\b[Oo]n (m\d|a(?:nother| control-plane)? machine)\b")
@@ -59,7 +59,7 @@ def read_advice(message: str, here: str, lost: Collection[str] = ()) -> list[Adv
     """
     found = []
     for whole in re.split(r"\.(?:\s|$)|\n", _FOR_ANOTHER.sub("", message)):
-        sentence = re.sub(r"qd --folder \S+", "qd", _applicable(whole, lost))  # the owner adds the folder
+        sentence = re.sub(r"qd --folder \S+", "qd", _applicable(whole, set(lost)))  # the owner adds the folder
         found += [Advice("", line, message) for phrase, line in _PHRASES.items() if phrase in sentence]
         for match in _COMMAND.finditer(sentence):
             if match["quoted"] and not _REQUEST.search(sentence, 0, match.start()):
@@ -78,9 +78,9 @@ def read_advice(message: str, here: str, lost: Collection[str] = ()) -> list[Adv
     return sorted(dict.fromkeys(found), key=lambda one: one.deletes)
 
 
-def _applicable(sentence: str, lost: Collection[str]) -> str:
+def _applicable(sentence: str, lost: set[str]) -> str:
     """Cut a sentence at its first condition that does not hold."""
     for condition in _CONDITION.finditer(sentence):
-        if (subject := _SUBJECT.search(condition[0])) is None or subject[0].replace("no machine", "all") not in lost:
+        if not (subjects := _SUBJECT.findall(condition[0])) or not lost.issuperset(subjects):
             return sentence[: condition.start()]
     return sentence

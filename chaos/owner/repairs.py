@@ -33,6 +33,8 @@ _AGAIN_S, _GIVE_UP_S = 15.0, 60.0
 #: Agents act on a repaired cluster with a delay, so the cluster must stay healthy for this time.
 _SETTLE_S: Final = 3.0
 _LOOK_S, _REPAIR_S = 1.0, 600.0
+_RECOVER: Final = "recover --data-dir DIR"
+_REBUILDS: Final = re.compile(r"recover|snapshot restore|server --restore")
 _NAME: Final = re.compile(r"\b(?:m|r|node-)\d\b")
 
 
@@ -45,6 +47,8 @@ class RepairPlayer:
         self._last = "the set-up"
         #: What the owner knows: the replicas whose data is lost or damaged, and the reinstalled machines.
         self._lost, self._reinstalled = set[str](), set[str]()
+        #: The replica from which a restore or a recovery has rebuilt the cluster since the last breakage.
+        self._rebuilt_on = ""
         self._quota_bytes = QUOTA_BYTES
 
     async def play(self, steps: Sequence[DrawnStep]) -> RepairRecord:
@@ -127,7 +131,9 @@ class RepairPlayer:
                 # The rest of a message still applies when qd status no longer shows it.
                 rest = [one for one in wanted if one.message == chosen.message]
                 answer, has_failed = await self._follow(chosen)
-                printed = [one for one in dict.fromkeys([*answer, *rest, *printed]) if has_failed or one != chosen]
+                printed = [one for one in dict.fromkeys([*answer, *rest, *printed]) if one != chosen]
+                if has_failed and chosen.line.startswith(JOIN):  # the cluster may admit the machine later
+                    printed.append(chosen)
                 tries[chosen] += 1
                 acted_s = clock.monotonic()
                 due_s[chosen] = acted_s + _AGAIN_S
@@ -140,6 +146,7 @@ class RepairPlayer:
             ]
             self._lost.clear()
             self._reinstalled.clear()
+            self._rebuilt_on = ""
 
     async def _look(self) -> tuple[list[Advice], list[str]]:
         """Record an observation. Return the advice of ``qd status``, and why the cluster is not healthy."""
@@ -173,8 +180,10 @@ class RepairPlayer:
         return min(self._cluster.replicas, key=lambda name: name in self._lost)
 
     def _is_possible(self, advice: Advice) -> bool:
-        """Nobody starts a machine that runs or is new, and a local cluster has no machines."""
+        """Nobody rebuilds a cluster twice, or starts a machine that runs or is new. A local cluster has no machines."""
         site = self._site
+        if _REBUILDS.match(advice.line):
+            return not self._rebuilt_on and (advice.line != _RECOVER or self._survivor not in self._lost)
         if advice.line.startswith(("server", "join")) and advice.on and advice.on not in self._cluster.machines:
             return False
         return advice.line != "server" or (site.has_data(advice.on) and not site.machines.is_running(advice.on))
@@ -194,11 +203,9 @@ class RepairPlayer:
             self._quota_bytes *= 2
             for name in cluster.replicas:
                 done = await self._type(name, line.replace("BYTES", str(self._quota_bytes)))
-        elif line.startswith("recover"):  # the advice says to stop the survivors first
+        elif line == _RECOVER:  # the advice says to stop the survivors first
             await cluster.stop(self._survivor)
             done = await self._type(on, line.replace("DIR", str(cluster.replica_dir(self._survivor))))
-            if done.returncode == 0 and cluster.machines:  # "Start it as before. Then add the others again"
-                return [Advice(on, "server"), *(Advice(name, f"{JOIN} --rejoin") for name in sorted(self._lost))], False
         elif line.startswith(JOIN):
             done = await self._type(self._desk, f"token create{'' if on in cluster.replicas else ' --node'}")
             if token := re.search(r"--token (\S+)", done.stdout):
@@ -206,6 +213,11 @@ class RepairPlayer:
                 done = await self._type(on, line.replace("ADDRESS", address).replace("TOKEN", token[1]))
         else:
             done = await self._type(on, line)
+        if done.returncode == 0 and _REBUILDS.match(line):
+            self._rebuilt_on = on if cluster.machines else self._survivor
+            self._lost.discard(self._rebuilt_on)
+        if done.returncode == 0 and line == _RECOVER and cluster.machines:  # "Start it. Then add the others again"
+            return [Advice(on, "server"), *(Advice(name, f"{JOIN} --rejoin") for name in sorted(self._lost))], False
         return self._advice_in(done.stdout + done.stderr, on), done.returncode != 0
 
     async def _type(self, on: str, line: str) -> CompletedProcess[str]:
