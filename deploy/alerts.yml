@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The control-plane replica at {{ $labels.instance }} does not answer.
-          action: Start it again with its data directory. If its disk is lost, replace the member (qd member remove, add). See docs/operating/disasters.md#one-machine-is-lost
+          action: Start it again with its data directory. If its data is lost, let it join again (qd join --rejoin). See docs/operating/disasters.md#one-machine-is-lost
       - alert: QuarterdeckNoLeader
         expr: etcd_server_has_leader == 0
         for: 30s
@@ -53,7 +53,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Control-plane replicas of {{ $labels.cluster }} had different states at one entry of the log.
-          action: The odd one has stopped. Replace it (qd member remove, add), and keep its data directory for a report. See docs/operating/disasters.md#one-machine-is-lost
+          action: The odd one has stopped. Let it join again (qd join --rejoin), and keep its old data for a report. See docs/operating/disasters.md#one-machine-is-lost
       - alert: QuarterdeckDiskRefuses
         expr: quarterdeck_disk_failed == 1
         for: 15s
@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The store at {{ $labels.instance }} has more than 80 % of its quota. Once it is full, writes are refused.
-          action: Delete keys and compact, or start the control-plane replicas with a larger --quota-backend-bytes. See docs/operating/disasters.md#the-store-is-full
+          action: Give the control-plane replicas a larger --quota-backend-bytes, or delete keys that nobody needs and compact. See docs/operating/disasters.md#the-store-is-full
       - alert: QuarterdeckClockOff
         expr: abs(quarterdeck_peer_clock_difference_seconds) > 2
         for: 1m

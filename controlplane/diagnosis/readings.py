@@ -61,19 +61,19 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
 
     if growth(readings[0], _DIFFERENCES):
         what = "two control-plane replicas had different states at one entry of the log, and the odd one has stopped"
-        remedy = "Replace it (qd member remove, add), and keep its data directory for a report"
+        remedy = "Let it join again (qd join --rejoin), and keep its old data for a report"
         yield ClusterFinding("states_differ", what, remedy, critical=True)
     if now.get((_BRAKE, "")):
         what = "so many nodes are silent at once that no pod is evicted"
         yield ClusterFinding("nodes_silent", what, "Check the network between nodes and control plane", critical=True)
     if 0 < _FULL_SHARE * now.get((_QUOTA, ""), 0.0) < now.get((_SIZE, ""), 0.0):
         what = f"the store has more than {_FULL_SHARE:.0%} of its quota; a full store refuses writes"
-        remedy = "Delete keys and compact, or start the replicas with a larger --quota-backend-bytes"
+        remedy = "Give the replicas a larger --quota-backend-bytes, or delete keys that nobody needs and compact"
         yield ClusterFinding("store_nearly_full", what, remedy)
     if now.get((_DISK_FULL, "")):
         left_mib = now.get((_RESERVE, ""), 0.0) / 2**20
         what = f"the disk of {name} is full; the replica closes when it has used its reserve ({left_mib:.0f} MiB left)"
-        remedy = "Delete the pods or claims that fill the disk, or free space on that machine"
+        remedy = "Free space on that machine, or delete the pods or claims that fill the disk if nobody needs them"
         yield ClusterFinding("disk_full", what, remedy, critical=True)
     if len(readings) > _RECENT and is_late(recent) and is_late(readings[-2]):
         what = f"{name} is short of processor time: its timers are often more than {_LATE_S} s late"

@@ -552,8 +552,8 @@ def _check_header(path: str, header: SegmentHeader, identity: LogOwner) -> None:
 
 def _damaged(path: str, offset: int, reason: str) -> CorruptStateError:
     return CorruptStateError(
-        f"log segment {path} is damaged at offset {offset}: {reason}; the replica cannot use its data. Replace this "
-        "member: remove it from the cluster and add it again with an empty directory"
+        f"log segment {path} is damaged at offset {offset}: {reason}; the replica cannot use its data. Keep the "
+        "directory until the cluster is healthy. `qd status` shows how to replace this member"
     )
 
 

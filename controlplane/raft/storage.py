@@ -385,7 +385,7 @@ def create_storage(
     if disk.list(SNAPSHOT_DIR):
         raise ConfigError(
             f"{disk.locate(SNAPSHOT_DIR)} holds snapshots but there is no log: an unfinished restore, or a lost log. "
-            "Empty the directory and restore again, or replace this member"
+            "Move the directory aside and restore again, or replace this member"
         )
     wal = Wal.create(disk, identity, clock=clock, segment_bytes=segment_bytes, reserve=reserve)
     return Storage(disk, wal, RaftJournal(wal), SnapshotStore(disk), None, None)
@@ -410,7 +410,7 @@ def open_storage(
     """
     if (why := superseded(disk)) is not None:
         raise ConfigError(
-            f"{disk.locate('')} is superseded: {why}. Empty it, and add this machine to the cluster as a new member"
+            f"{disk.locate('')} is superseded: {why}. Move it aside, and add this replica again as a new member"
         )
     wal, recovered = Wal.open(disk, identity, clock=clock, segment_bytes=segment_bytes, reserve=reserve)
     snapshots = SnapshotStore(disk)

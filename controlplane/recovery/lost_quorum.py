@@ -133,7 +133,7 @@ class RecoveryPlan:
         if self.had_quorum:
             said.append("the survivors are a majority: start them, and the cluster works again without this recovery")
         said.append(
-            "never start the other members with their old data again: delete their data, and add them as new members"
+            "never start the other members with their old data again: move it aside, and add them as new members"
         )
         return said
 

@@ -488,8 +488,8 @@ def no_space_problem(store: Store, quota_bytes: int) -> str | None:
     if quota_bytes and store.size_bytes >= 0.9 * quota_bytes:
         return (
             f"the store is full: {size} of {quota_bytes / MIB:.1f} MiB, and refuses writes that add data. "
-            "Delete keys, and run etcdctl compact REVISION and etcdctl alarm disarm; or restart the replicas with a "
-            "larger --quota-backend-bytes, and then run etcdctl alarm disarm"
+            "Give the replicas a larger --quota-backend-bytes (on machines, with --replica-arg), or delete keys that "
+            "nobody needs and run etcdctl compact REVISION. Then run etcdctl alarm disarm"
         )
     return (
         f"the store was full, and still refuses writes that add data. It has {size} now; run etcdctl alarm disarm to "
