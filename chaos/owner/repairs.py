@@ -180,12 +180,16 @@ class RepairPlayer:
         return min(self._cluster.replicas, key=lambda name: name in self._lost)
 
     def _is_possible(self, advice: Advice) -> bool:
-        """Nobody rebuilds a cluster twice, or starts a machine that runs or is new. A local cluster has no machines."""
+        """Nobody rebuilds a cluster twice, joins a cluster that does not answer, or starts a machine that runs or is
+        new. A local cluster has no machines."""
         site = self._site
         if _REBUILDS.match(advice.line):
             return not self._rebuilt_on and (advice.line != _RECOVER or self._survivor not in self._lost)
         if advice.line.startswith(("server", "join")) and advice.on and advice.on not in self._cluster.machines:
             return False
+        if advice.line.startswith(JOIN):
+            is_wanted = advice.on in self._lost or not site.machines.is_running(advice.on)
+            return is_wanted and bool(self._record.observations[-1].cluster_uid)
         return advice.line != "server" or (site.has_data(advice.on) and not site.machines.is_running(advice.on))
 
     async def _follow(self, advice: Advice) -> tuple[list[Advice], bool]:
@@ -211,6 +215,8 @@ class RepairPlayer:
             if token := re.search(r"--token (\S+)", done.stdout):
                 address = site.machines.hosts.address(self._desk)
                 done = await self._type(on, line.replace("ADDRESS", address).replace("TOKEN", token[1]))
+                if done.returncode == 0 and "unchanged" not in done.stderr:
+                    self._lost.discard(on)
         else:
             done = await self._type(on, line)
         if done.returncode == 0 and _REBUILDS.match(line):

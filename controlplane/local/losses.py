@@ -17,10 +17,10 @@ from controlplane.base.lineage import agent_trace, release_agent
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["DataLoss", "begin_empty", "find_loss", "is_damaged", "is_refused", "refuse_founding"]
+__all__ = ["DAMAGE", "DataLoss", "begin_empty", "find_loss", "is_damaged", "is_refused", "refuse_founding"]
 
 #: The last message of a replica whose data is unusable.
-_DAMAGE: Final = re.compile(r"replica \S+ stopped: .*(damaged|is missing|/CORRUPT:)")
+DAMAGE: Final = re.compile(r"replica \S+ stopped: .*(damaged|is missing|/CORRUPT:)")
 #: The last message of a replica that the other members refuse (``raft.member_directory``, ``raft.storage``).
 _REFUSAL: Final = re.compile(r"was removed from the cluster at index|has lived before, as|is superseded:")
 
@@ -40,7 +40,7 @@ class DataLoss:
 
 def is_damaged(cluster: LocalCluster, name: str) -> bool:
     """Whether a replica has ended because of damaged data."""
-    return _has_ended_with(cluster, name, _DAMAGE)
+    return _has_ended_with(cluster, name, DAMAGE)
 
 
 def is_refused(cluster: LocalCluster, name: str) -> bool:

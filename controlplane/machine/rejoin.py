@@ -111,7 +111,7 @@ async def readmit(
         return False
     await check_admission(met, token, machine, intent)
     saved = MachineSettings.load(folder) or machine
-    keeps_pods = is_related and intent is not JoinIntent.RETURN and saved.kubelet == machine.kubelet
+    keeps_pods = is_related and not is_removed(folder) and saved.kubelet == machine.kubelet
     pods = "and leaves its pods running" if keeps_pods and saved.leave_pods else "with its pods"
     say(f"{machine.name} stops {pods}. It joins again; if that fails, repeat this command")
     stop_command(folder, machine, ends_pods=not keeps_pods)
