@@ -30,7 +30,7 @@ _FOLLOWED: Final = re.compile(
 _PLACEHOLDER: Final = re.compile(r" (?!ADDRESS|TOKEN|CONT|(?<=recover --data-dir )DIR)[A-Z][A-Z-]+\b| --help")
 #: Advice for a loss, which the owner follows only after that loss. The owner wants no undo and no new cluster.
 _CONDITION: Final = re.compile(
-    r"\b(if [^,:]*\b(gone|lost|never|stolen|others|want)|to (go back|undo))\b", re.IGNORECASE
+    r"\b(if [^,:]*\b(gone|lost|never|stolen|others|want)|to (go back|undo|end them))\b", re.IGNORECASE
 )
 _SUBJECT: Final = re.compile(r"\b(all|majority|data|disk|machine)\b")
 #: A join server logs the advice that it has given to another machine.

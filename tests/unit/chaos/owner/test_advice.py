@@ -39,6 +39,7 @@ def test_advice_has_its_machine_and_deletions_come_last(message: str, expected: 
         "use `qd certs revoke`, and see `qd store move --help`",
         "event=newcomer_refused reason='make one with `qd token create --node`'",
         "Only if you want a new and empty cluster: `qd local up --new-cluster`",
+        "the pods keep running. To end them, run `qd server --stop-pods` and stop it",
         "to go back: qd snapshot restore /a/before",
         "run `qd chaos heal`, or `systemctl start quarterdeck`",
     ],
