@@ -38,6 +38,7 @@ from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
 from controlplane.base.system import is_shutting_down
 from controlplane.local.cluster import EVERY_NAME
+from controlplane.local.losses import DAMAGE
 from controlplane.local.pods import kill_helpers
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import catches
@@ -47,7 +48,7 @@ from controlplane.machine import trial
 from controlplane.machine.agent_restart import announce_restart
 from controlplane.machine.backups import archive_of, backup_flags
 from controlplane.machine.cleanup import check_runtime, remove_pods
-from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed, return_advice
+from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
 from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.network.serving import ServingReport, report_path
@@ -419,7 +420,8 @@ class MachineProcesses:
                     self._check_lived(name)
                     if self._age_s(name) < _SOON_S:
                         continue
-                    self.say(f"the {name} has ended and is being restarted; its log: {self.processes.log_path(name)}")
+                    log = self.processes.log_path(name)
+                    self.say(f"the {name} has ended and is being restarted; its log: {log}{self._remedy(name)}")
                     try:
                         self._start(name, argv)
                     except ConfigError as error:  # the disk is full, or there are too many processes
@@ -450,8 +452,16 @@ class MachineProcesses:
         elif name not in self._lived:
             raise ProcessError(
                 f"the {name} has ended; the last lines of "
-                f"{self.processes.log_path(name)}:\n{self.processes.log_tail(name)}"
+                f"{self.processes.log_path(name)}:\n{self.processes.log_tail(name)}{self._remedy(name)}"
             )
+
+    def _remedy(self, name: str) -> str:
+        """Return a further line of advice if no restart can help a process that has ended."""
+        with suppress(ConfigError):  # an unreadable disk must not end this command; the replica's log reports it
+            machine = MachineSettings.load(self.folder) or self._machine  # it has changed since the first start
+            if name == REPLICA and (has_lost_store(self.folder, machine) or DAMAGE.search(self._own_log_tail(name))):
+                return f"\nIts data is missing or damaged. To replace it, {_repair(machine, self.folder)}"
+        return ""
 
     def _own_log_tail(self, name: str) -> str:
         """Return the end of a process's log, without the output of earlier processes."""
@@ -511,7 +521,11 @@ def _repair(machine: MachineSettings, folder: Path) -> str:
     restore = f"run `qd server --restore {shlex.quote(archive_of(machine, folder))}`"
     if machine.replicas == [machine.client]:
         return restore
-    return f"{return_advice(replica=True)}. If the data of all replicas is lost, {restore} on one machine first"
+    return (
+        "run `qd token create` on a control-plane machine of the cluster, and then `qd join ADDRESS --token TOKEN "
+        f"--rejoin` here, which keeps pods and volumes. If the data of all replicas is lost, {restore} on one machine "
+        "first"
+    )
 
 
 def has_lost_store(folder: Path, machine: MachineSettings) -> bool:
