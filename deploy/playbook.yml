@@ -48,7 +48,9 @@
               {{ '/etc/systemd/system/quarterdeck.service' if item[1] == 'service' else
                  hostvars[item[0]].get('qd_settings', {}).get('data-dir', '/var/lib/quarterdeck') ~ '/' ~ item[1] }}
           delegate_to: "{{ item[0] }}"
-          loop: "{{ groups['quarterdeck'][1:] | product(['machine.json', 'replica', 'node', 'pki', 'backups', 'service']) | list }}"
+          vars:
+            traces: [machine.json, replica/wal, node/format.json, pki/ca.crt, backups/cluster-keys.json, service]
+          loop: "{{ groups['quarterdeck'][1:] | product(traces) | list }}"
           register: others
 
         - name: Stop if another host has a machine

@@ -73,6 +73,16 @@ def test_a_reinstalled_first_host_founds_no_second_cluster(tmp_path: Path, optio
     assert "another one has: m3" in site.output or "no cluster here" in site.output
 
 
+def test_the_state_of_an_agent_prevents_a_new_cluster_but_an_empty_disk_does_not(tmp_path: Path) -> None:
+    site = Site(tmp_path, "m1", "m2")
+    (tmp_path / "m2/data/node").mkdir(parents=True)
+    (state := tmp_path / "m2/data/node/format.json").touch()
+    assert site.play("--limit=m1") == (False, []), site.output
+    assert "qd server --restore" in site.output
+    state.unlink()
+    assert site.play("--limit=m1") == (True, ["found m1"]), site.output
+
+
 def test_no_cluster_is_founded_while_a_host_is_unreachable_or_has_only_the_service(tmp_path: Path) -> None:
     site = Site(tmp_path, "m1", "m2")
     (unit := tmp_path / "quarterdeck.service").touch()
