@@ -10,10 +10,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from functools import reduce
 from typing import Any, Final
 
+from controlplane.base.times import parse_time
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
@@ -157,7 +157,7 @@ def custom_cell(found: Sequence[Any], form: str) -> Any:
             return int(value) if form == "integer" else value
         case "date":
             try:
-                return AgeCell((datetime.fromisoformat(value).timestamp(),))
+                return AgeCell((parse_time(value).seconds,))
             except (TypeError, ValueError):
                 return "<invalid>"
     return value if isinstance(value, str) else _json(value)

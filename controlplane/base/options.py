@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.times import LONG_UNITS_NS, duration_ns, sum_of_parts_ns
 
 _TIMEOUT_CHARS_MAX = 400
 
@@ -25,45 +25,30 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-_GO_UNITS_NS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9}
-_GO_UNITS_NS.update(m=60 * 10**9, h=3_600 * 10**9)
-_UNITS_NS: Final = {**_GO_UNITS_NS, "d": 86_400 * 10**9, "w": 604_800 * 10**9}
-_DURATION_PART: Final = re.compile(rf"(?=\.?[0-9])0*+([0-9]{{0,20}})(?:\.([0-9]*+))?({'|'.join(_UNITS_NS)})")
 _YEARS_MAX: Final = 1_000
-
-
-def _sum_ns(text: str, units_ns: Mapping[str, int]) -> int | None:
-    """Add up numbers with units, such as ``1h30m``. Return None for any other text."""
-    total_ns = position = 0
-    while (part := _DURATION_PART.match(text, position)) and part[3] in units_ns:
-        fraction = (part[2] or "")[:18]
-        total_ns += int(f"0{part[1]}{fraction}") * units_ns[part[3]] // 10 ** len(fraction)
-        position = part.end()
-    return total_ns if text == "0" or 0 < position == len(text) else None
 
 
 def parse_duration_s(text: str) -> float:
     """Parse a duration in the format of Go, such as ``1m30s`` or ``0.5s``, to seconds. Kubernetes' objects use it.
 
     Raises:
-        ValueError: the text is not a duration, or has a sign.
+        ValueError: the text is not a duration, or is negative.
     """
-    if (total_ns := _sum_ns(text, _GO_UNITS_NS)) is None:
-        raise ValueError(f"{text[:40]!r} is not a duration such as 30s or 1m30s")
+    if (total_ns := duration_ns(text)) < 0:
+        raise ValueError(f"{text[:40]!r} is negative; write a duration such as 30s or 1m30s")
     return total_ns / 10**9
 
 
 @lru_cache(maxsize=64)  # clients repeat a few values; a text that is refused is not kept
 def parse_timeout_s(text: str) -> float | None:
     """Parse the parameter ``timeout`` of a URL. Returns None unless it is positive. Raises ValueError."""
-    unsigned = text[1:] if text.startswith(("+", "-")) else text
     try:
-        seconds = parse_duration_s(unsigned if len(text) <= _TIMEOUT_CHARS_MAX else "") if text else 0
+        total_ns = duration_ns(text if len(text) <= _TIMEOUT_CHARS_MAX else "") if text else 0
     except ValueError as error:
         raise ValueError(
             f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s"
         ) from error
-    return seconds if seconds and not text.startswith("-") else None
+    return total_ns / 10**9 if total_ns > 0 else None
 
 
 def parse_seconds(value: str | float, unit_s: float = 1) -> float:
@@ -76,7 +61,7 @@ def parse_seconds(value: str | float, unit_s: float = 1) -> float:
     try:
         seconds = float(text) * unit_s
     except ValueError:
-        total_ns = _sum_ns(re.sub(r" ?([a-z]+) ?", r"\1", text), _UNITS_NS)
+        total_ns = sum_of_parts_ns(re.sub(r" ?([a-z]+) ?", r"\1", text), LONG_UNITS_NS)
         seconds = -1 if total_ns is None else total_ns / 10**9
     if not 0 <= seconds <= _YEARS_MAX * 365 * 86_400:
         raise ValueError(

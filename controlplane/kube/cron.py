@@ -10,14 +10,13 @@ The search covers several years of minutes. It moves in steps of a day, an hour 
 
 from __future__ import annotations
 
-import math
 import re
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
-from controlplane.base.options import parse_duration_s
+from controlplane.base.times import duration_ns
 
 __all__ = ["CronSchedule", "Interval", "Schedule", "ScheduleError", "parse", "zone"]
 
@@ -145,10 +144,8 @@ def parse(text: str, time_zone: str = "") -> Schedule:
 
 def _duration_s(text: str) -> int:
     """Parse a duration in the format of Go, such as ``1h30m``, to whole seconds."""
-    unsigned = text[1:] if text.startswith(("+", "-")) else text
     with suppress(ValueError):
-        if (seconds := parse_duration_s(unsigned)) <= 2**63 / 10**9:
-            return math.floor(-seconds if text.startswith("-") else seconds)
+        return duration_ns(text) // 10**9
     raise ScheduleError(f"{text!r} is not a duration such as 90s or 1h30m")
 
 

@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first, until_tick_s
+from controlplane.base.times import time_s
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
@@ -147,7 +148,7 @@ class _Lease:
 
     def _ended_long_ago(self, spec: dict[str, Any], duration_s: float) -> bool:
         try:
-            renewed_s = datetime.fromisoformat(str(spec["renewTime"])).timestamp()
+            renewed_s = time_s(str(spec["renewTime"]))
         except (KeyError, ValueError):
             return False
         return self._clock.wall_ms() / 1000 - renewed_s > duration_s + _CLOCKS_DIFFER_S

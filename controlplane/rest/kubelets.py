@@ -11,7 +11,6 @@ import json
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
-from datetime import datetime
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -21,6 +20,7 @@ from multidict import CIMultiDict
 from controlplane.api.destinations import Destinations, unavailable
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
+from controlplane.base.times import time_s
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Node
@@ -171,7 +171,7 @@ def _usage_of(node: str, summary: Any) -> api_pb2.NodeUsage:
     cpu, memory = summary["node"]["cpu"], summary["node"]["memory"]
     usage = api_pb2.NodeUsage(
         node=node,
-        at_ms=int(datetime.fromisoformat(cpu["time"]).timestamp() * 1000),
+        at_ms=int(time_s(cpu["time"]) * 1000),
         window_ms=_WINDOW_MS,
         cpu_nanocores=cpu["usageNanoCores"],
         memory_bytes=memory["workingSetBytes"],

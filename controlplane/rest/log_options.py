@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-
 from aiohttp import web
 
 from controlplane.base.errors import Code
+from controlplane.base.times import parse_time
 from controlplane.kube.errors import ErrorSubject, FieldCause, InvalidError, bad_request
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 from controlplane.rest.parameters import flag, integer
@@ -52,9 +51,8 @@ def _time_ms(text: str) -> int | None:
     if not text:
         return None
     try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        at = None
-    if at is None or at.tzinfo is None:
-        raise bad_request(f"sinceTime: Invalid value: {text[:64]!r}: must be a time such as 2026-01-31T08:00:00Z")
-    return max(int(at.timestamp() * 1000), 0)
+        time = parse_time(text)
+    except ValueError as error:
+        why = "must be a time such as 2026-01-31T08:00:00Z"
+        raise bad_request(f"sinceTime: Invalid value: {text[:64]!r}: {why}") from error
+    return max(time.seconds * 1000 + time.nanos // 10**6, 0)

@@ -13,7 +13,6 @@ import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Any, Final, Protocol
 
 from cryptography import x509
@@ -22,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from controlplane.base.clock import Clock
+from controlplane.base.times import time_s
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodCertificateProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -131,8 +131,8 @@ class PodCertificates:
             state.asked = None
             if condition["type"] == "Issued":
                 state.issued = Credential(key.pem, status["certificateChain"].encode())
-                state.renew_at_s = datetime.fromisoformat(status["beginRefreshAt"]).timestamp()
-                state.ends_at_s = datetime.fromisoformat(status["notAfter"]).timestamp()
+                state.renew_at_s = time_s(status["beginRefreshAt"])
+                state.ends_at_s = time_s(status["notAfter"])
             else:
                 said = ": ".join(filter(None, (condition["type"], condition.get("reason"), condition.get("message"))))
                 state.refusal = f"signer {wanted.signerName} has refused PodCertificateRequest {name}: {said}"

@@ -106,7 +106,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
     },
     "CEL": {
         "the rules for an object, or a policy for a request": _time(program.STEPS_MAX),
-        "characters of an expression": program.STEPS_MAX // program._CHAR_STEPS,
+        "characters of an expression": admission_match.EXPRESSIONS_STEPS_MAX // program._CHAR_STEPS,
         "characters of all expressions in an object": admission_match.EXPRESSIONS_STEPS_MAX // program._CHAR_STEPS,
         "nested brackets": syntax._DEPTH_MAX,
         "consecutive operators, except `&&` and `||`": syntax._CHAIN_MAX,

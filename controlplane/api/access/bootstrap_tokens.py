@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, Self
 
 from controlplane.base.revocations import Revocations
+from controlplane.base.times import parse_time
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Secret
@@ -64,7 +65,7 @@ class BootstrapToken:
             return None
         try:
             data = {key: base64.b64decode(text).decode() for key, text in (values.get("data") or {}).items()}
-            until_s = int(datetime.fromisoformat(data["expiration"]).timestamp()) if data.get("expiration") else None
+            until_s = parse_time(data["expiration"]).seconds if data.get("expiration") else None
         except (ValueError, TypeError, OverflowError):
             return None
         token = cls(

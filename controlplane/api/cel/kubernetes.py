@@ -9,12 +9,11 @@ import base64
 import ipaddress
 import re
 from collections.abc import Callable
-from datetime import date
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
 from controlplane.api.cel.functions import READ_STEPS, Functions, spend_chars
-from controlplane.api.cel.operators import NANO, timestamp
+from controlplane.api.cel.operators import NANO
 from controlplane.api.cel.syntax import INT_MAX, INT_MIN
 from controlplane.api.cel.types import (
     Cidr,
@@ -27,6 +26,7 @@ from controlplane.api.cel.types import (
 )
 from controlplane.base.regex import Steps
 from controlplane.kube import names
+from controlplane.kube.encoding.formats import has_format
 from controlplane.kube.quantity import QuantityError, to_nano
 
 __all__ = ["KUBERNETES"]
@@ -310,8 +310,8 @@ _FORMATS: Final = {
     "uri": _is_read_by(url, "invalid URI for request"),
     "uuid": _is_read_by(_uuid, "does not match the UUID format"),
     "byte": _is_read_by(lambda text: base64.b64decode(text, validate=True), "invalid base64"),
-    "date": _is_read_by(date.fromisoformat, "invalid date"),
-    "datetime": _is_read_by(timestamp, "invalid datetime"),
+    "date": lambda text: None if has_format(text, "date") else "invalid date",
+    "datetime": lambda text: None if has_format(text, "datetime") else "invalid datetime",
 }
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import re
 import sys
+from collections.abc import Callable
 from dataclasses import replace
-from datetime import datetime
 from decimal import Decimal
 from operator import eq, le, lt
 from typing import Any, Final
@@ -25,6 +25,7 @@ from controlplane.api.cel.types import (
     whole,
 )
 from controlplane.base.regex import Steps
+from controlplane.base.times import duration_ns, parse_time
 
 __all__ = [
     "NANO",
@@ -383,35 +384,20 @@ def _type(steps: Steps, value: Any) -> TypeOf:
     return TypeOf(type_name(value))
 
 
-_UNITS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": NANO}
-_UNITS.update({"m": 60 * NANO, "h": 3600 * NANO})
-_DURATION_PART: Final = re.compile(r"(\d{0,30})(?:\.(\d{0,30}))?(ns|us|µs|μs|ms|s|m|h)", re.ASCII)
+#: The longest text of a duration or timestamp. Reading one has a fixed cost.
+_TIME_CHARS_MAX: Final = 1_000
 
 
-def duration(text: str) -> Duration:
-    """Parse a duration in the format of Go, such as ``1h30m`` or ``-1.5s``.
+def duration(text: str, parse: Callable[[str], int] = duration_ns) -> Duration:
+    """Parse a duration, by default in the format of Go, such as ``1h30m`` or ``-1.5s``.
 
     Raises:
         EvaluationError: the text is not a duration.
     """
-    rest, nanos = text[text.startswith(("-", "+")) :], 0
-    is_zero = rest == "0"  # only this number needs no unit
-    while not is_zero:
-        part = _DURATION_PART.match(rest)
-        if part is None or not (part[1] or part[2]) or len(text) > 1000:
-            raise EvaluationError(f'time: invalid duration "{text[:100]}"')
-        unit, fraction = _UNITS[part[3]], part[2] or ""
-        nanos += int(part[1] or 0) * unit + int(fraction or 0) * unit // 10 ** len(fraction)
-        rest = rest[part.end() :]
-        if not rest:
-            break
-    return _within_duration(-nanos if text.startswith("-") else nanos)
-
-
-_MOMENT: Final = re.compile(
-    r"(?i)(\d{4}-\d\d-\d\dt\d\d:\d\d:\d\d)(?:\.(\d{1,30}))?(z|[+-]\d\d:\d\d)",
-    re.ASCII,
-)
+    try:
+        return Duration(parse(text if len(text) <= _TIME_CHARS_MAX else ""))
+    except ValueError as error:
+        raise EvaluationError(f'time: invalid duration "{text[:100]}"') from error
 
 
 def timestamp(text: str) -> Timestamp:
@@ -420,16 +406,12 @@ def timestamp(text: str) -> Timestamp:
     Raises:
         EvaluationError: the text is not a timestamp.
     """
-    found = _MOMENT.fullmatch(text[:100])
     try:
-        if found is None:
-            raise ValueError("no such form")
-        moment = datetime.fromisoformat(f"{found[1].upper()}{found[3].upper()}")
-        nanos = int(moment.timestamp()) * NANO + int(f"{found[2] or ''}000000000"[:9])
-        offset = moment.utcoffset()
-        return replace(_within_time(nanos), offset_s=int(offset.total_seconds()) if offset else 0)
-    except (ValueError, OverflowError) as error:
+        time = parse_time(text if len(text) <= _TIME_CHARS_MAX else "")
+    except ValueError as error:
         raise EvaluationError(f'parsing time "{text[:100]}": it is not as in RFC 3339') from error
+    offset_s = time.offset_s if abs(time.offset_s) < 86_400 else 0  # Python cannot print a zone such as +24:00
+    return replace(_within_time(time.seconds * NANO + time.nanos), offset_s=offset_s)
 
 
 @_function("duration", "duration -> duration", "string -> duration", "int -> duration")

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api.cel.operators import duration, timestamp
-from controlplane.api.cel.program import EvaluationError
 from controlplane.api.cel.types import (
     BOOL,
     BYTES,
@@ -24,7 +23,6 @@ from controlplane.api.cel.types import (
     INT,
     STRING,
     TIMESTAMP,
-    Duration,
     ListMap,
     ListSet,
     ObjectType,
@@ -32,6 +30,7 @@ from controlplane.api.cel.types import (
     list_of,
     map_of,
 )
+from controlplane.base.times import schema_duration_ns
 from controlplane.kube.encoding.schema import Schema
 
 __all__ = ["Convert", "Node", "conversion_of", "type_in_policy", "type_of"]
@@ -162,22 +161,8 @@ _READERS: Final[dict[str, Convert]] = {
     "byte": lambda text: base64.b64decode("".join(text.split())),
     "date": lambda text: timestamp(f"{text}T00:00:00Z"),
     "date-time": timestamp,
-    "duration": lambda text: _duration(text),
+    "duration": lambda text: duration(text, schema_duration_ns),
 }
-_LONG_UNITS: Final = re.compile(r"(\d{1,9}) ?([a-z])[a-z]*")
-_UNIT_HOURS: Final = {"d": 24, "w": 7 * 24}
-
-
-def _duration(text: str) -> Duration:
-    """Parse a duration as schemas allow it, which includes days, weeks and units as words (``2 days``)."""
-    try:
-        return duration(text)
-    except EvaluationError:
-        found = _LONG_UNITS.fullmatch(text)
-        if found is None:
-            raise
-        number, unit = int(found[1]), found[2]
-        return duration(f"{number * _UNIT_HOURS[unit]}h" if unit in _UNIT_HOURS else f"{number}{unit}")
 
 
 def _converted_values(convert: Convert, values: dict[str, Any]) -> dict[str, Any]:

@@ -16,12 +16,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Final
 
 from controlplane.api import registry
 from controlplane.api.stored.listing import token_at_newest
 from controlplane.base.errors import Code
+from controlplane.base.times import time_s
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.conditions import conditions_of, true_conditions
@@ -104,7 +104,7 @@ class StorageMigrator(Controller):
         if running is None or running["status"] != "True":
             await self._start(migration, definition)
         elif not at(values, "status", "resourceVersion"):
-            started_s = datetime.fromisoformat(running["lastTransitionTime"].upper()).timestamp()
+            started_s = time_s(running["lastTransitionTime"])
             if definition is not None and self._now_s() < started_s + _SETTLE_S:
                 return 1.0
             values["status"]["resourceVersion"] = (await self.env.client.list(kind.as_type, limit=1)).resource_version

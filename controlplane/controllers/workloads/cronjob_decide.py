@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Final
 
 from controlplane.api.rules.job_status import condition_of
+from controlplane.base.times import parse_time
 from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.workloads.job_decide import is_finished
 from controlplane.kube.cron import Interval, Schedule
@@ -101,7 +102,7 @@ def _since_s(cron_job: CronJob) -> int:
     """When the schedule of the CronJob was set, in seconds since 1970."""
     text = cron_job.metadata.annotations.get(SCHEDULE_SINCE, "").partition(" ")[0]
     try:
-        return int(datetime.fromisoformat(text).timestamp())
+        return parse_time(text).seconds
     except ValueError:  # a user changed the annotation
         return 0
 

@@ -6,11 +6,11 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.options import parse_duration_s
+from controlplane.base.times import time_s
 from controlplane.client.caches import Cache
 from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricSample
 from controlplane.kube.errors import ApiError
@@ -99,7 +99,7 @@ def parse_pod_metrics(items: Sequence[Any]) -> dict[str, PodUsage]:
                 one["name"]: {resource: to_nano(str(amount)) for resource, amount in (one.get("usage") or {}).items()}
                 for one in item.get("containers") or ()
             },
-            datetime.fromisoformat(item["timestamp"]).timestamp() if item.get("timestamp") else 0,
+            time_s(item["timestamp"]) if item.get("timestamp") else 0,
             parse_duration_s(item.get("window") or "0"),
         )
         for item in items

@@ -9,19 +9,15 @@ import ipaddress
 import re
 import unicodedata
 from collections.abc import Callable
-from datetime import date
 from typing import Final
 
+from controlplane.base.times import parse_time, schema_duration_ns
 from controlplane.kube.names import check_name_label, check_name_subdomain
 
 __all__ = ["has_format", "is_known_format"]
 
 _NUMBER_FORMATS: Final = {"integer": ("int32", "int64"), "number": ("float", "double")}
 _CLOCK: Final = re.compile(r"(?a)([01]\d|2[0-3]):[0-5]\d:[0-5]\d(.\d+)?(z|[+-]\d\d:\d\d)")
-_GO_DURATION: Final = re.compile(r"(?a)[+-]?(0|((\d++(\.\d*+)?|\.\d++)(ns|us|µs|μs|ms|s|m|h))++)")
-_WORDED_DURATION: Final = re.compile(
-    r"(?ai)\d\s*+((ns|us|µs|ms|s|m|h|hr|d|w|wk)(?![a-zµ])|nano|micro|milli|sec|min|hour|day|week)"
-)
 _ATOMS: Final = r'[^\x00-\x20\x7f()<>\[\]:;@\\,".]++(\.[^\x00-\x20\x7f()<>\[\]:;@\\,".]++)*+'
 _ADDRESS: Final = rf'({_ATOMS}|"[^"]++")@({_ATOMS}|\[[0-9A-Fa-f.:]++\])'
 _OCTET: Final = r"\s*+(0|[1-9]\d?|1\d\d|2[0-4]\d|25[0-5])\s*+"
@@ -61,11 +57,12 @@ def _uuid(version: str, variant: str = "[0-9a-f]") -> Callable[[str], object]:
 
 
 def _date(text: str) -> object:
-    return re.fullmatch(r"(?a)\d{4}-\d\d-\d\d", text) and date.fromisoformat(text)
+    return parse_time(f"{text}T00:00:00Z")
 
 
 def _date_time(text: str) -> object:
-    day, _, clock = text.lower().partition("t")
+    """Check a time as Kubernetes does, which accepts some that it cannot parse, such as those in lower case."""
+    day, clock, *_ = text.lower().split("t")
     return _date(day) and _CLOCK.fullmatch(clock)
 
 
@@ -128,7 +125,7 @@ _CHECKS: Final[dict[str, Callable[[str], object]]] = {
     "creditcard": _credit_card,
     "date": _date,
     "datetime": _date_time,
-    "duration": lambda text: _GO_DURATION.fullmatch(text) or _WORDED_DURATION.search(text),
+    "duration": lambda text: schema_duration_ns(text) is not None,
     "email": _pattern(rf"\s*+({_ADDRESS}(\s*+\([^()]*+\))?|[^<>@]*+<{_ADDRESS}>)\s*+"),
     "hexcolor": _pattern("#?([0-9A-Fa-f]{3}){1,2}"),
     "hostname": _host_name,

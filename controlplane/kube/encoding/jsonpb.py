@@ -27,6 +27,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from controlplane.base.times import parse_time
 from controlplane.kube.encoding.documents import DEPTH_MAX, refuse_constant
 from controlplane.kube.encoding.presence import has_presence, is_inlined, is_kept_empty
 from controlplane.kube.errors import FieldCause, bad_request
@@ -59,9 +60,6 @@ _INTEGERS: Final = {
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 #: The seconds of Go's zero time, 0001-01-01T00:00:00Z, which means the same as no time.
 _ZERO_TIME_S: Final = -62_135_596_800
-_RFC3339: Final = re.compile(
-    r"(?a)(\d{4})-(\d\d)-(\d\d)[Tt](\d\d?):(\d\d):(\d\d)(?:[.,](\d+))?(?:[Zz]|([+-])([01]\d|2[0-4]):([0-5]\d|60))"
-)
 #: What Go accepts of the texts that can be read, and a description. Stored objects may have the other texts.
 _TIME_IN_GO: Final = re.compile(r"[^tz]*"), "an RFC 3339 time such as 2006-01-02T15:04:05Z"
 _MICRO_TIME_IN_GO: Final = re.compile(r"[^tz.,]*[.,]\d{6}[Z+-].*"), "a time such as 2006-01-02T15:04:05.000000Z"
@@ -87,17 +85,11 @@ def _time_from(micro: bool, value: Any, message: Any) -> None:
 
 def _parsed_time(value: Any) -> tuple[int, int]:
     """Return the seconds since 1970, and the nanoseconds rounded down to microseconds."""
-    match = _RFC3339.fullmatch(value) if isinstance(value, str) else None
-    if match is None:
-        raise _WrongValueError(f"must be an RFC 3339 time such as 2006-01-02T15:04:05Z, not {_shown(value)}")
-    year, month, day, hour, minute, second = map(int, match.groups()[:6])
-    fraction, sign, hours, minutes = match.groups("0")[6:]
     try:
-        at = datetime(year, month, day, hour, minute, second, tzinfo=UTC)
+        time = parse_time(value.upper() if isinstance(value, str) and value[:4] != "0000" else "")  # see time_text
     except ValueError as error:
-        raise _WrongValueError(f"is not a valid time: {_shown(value)} ({error})") from error
-    offset_s = (int(hours) * 60 + int(minutes)) * (-60 if sign == "-" else 60)
-    return (at - _EPOCH) // timedelta(seconds=1) - offset_s, int(fraction[:6].ljust(6, "0")) * 1000
+        raise _WrongValueError(f"must be an RFC 3339 time such as 2006-01-02T15:04:05Z, not {_shown(value)}") from error
+    return time.seconds, time.nanos // 1000 * 1000
 
 
 #: Most times in a status are the same, and they are also those of the other objects of that second.

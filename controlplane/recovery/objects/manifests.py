@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import copy
 import json
-from datetime import datetime
 from typing import Any, Final
 
 from controlplane.api.codec import to_dict
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
+from controlplane.base.times import time_s
 from controlplane.kube.encoding.values import at
 from controlplane.kube.ingresses import DEFAULT_CLASS
 from controlplane.kube.volumes import DEFAULT_CLASS_MARKS
@@ -180,7 +180,7 @@ def result_of(job: Any) -> Manifest | None:
 
 def has_expired(job: Any, now_ms: int) -> bool:
     ttl_s, ended = at(to_dict(job), "spec", "ttlSecondsAfterFinished"), at(result_of(job), "lastTransitionTime")
-    return bool(ended and ttl_s is not None and datetime.fromisoformat(ended).timestamp() + ttl_s <= now_ms / 1000)
+    return bool(ended and ttl_s is not None and time_s(ended) + ttl_s <= now_ms / 1000)
 
 
 def lasting_status(which: ObjectId, saved: Any, generation: int = 1) -> Any:
