@@ -149,7 +149,8 @@ class ObservabilityServer:
         self._registry = registry
         self._more_metrics = more_metrics
         # Some Kubernetes clients add the slash.
-        self._routes = (*wrap_version(web.get(path, self._version) for path in ("/version", "/version/")), *routes)
+        of_version = (web.get(path, self._version, allow_head=False) for path in ("/version", "/version/"))
+        self._routes = (*wrap_version(of_version), *routes)
         self._serves_pages = serves_pages
         self._body_bytes_max = body_bytes_max
         self._versions = dict(versions or {})

@@ -18,7 +18,7 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client.grpc_client import ATTEMPT_TIMEOUT_MS, TIMEOUT_MS
 from controlplane.client.operator_client import OperatorClient
-from controlplane.kube.errors import ApiError, ExpiredError, NotFoundError, UnavailableError
+from controlplane.kube.errors import ApiError, ExpiredError, NotFoundError, UnavailableError, bad_request
 from controlplane.transport.tls import Reloader
 
 __all__ = ["HttpClient"]
@@ -81,6 +81,8 @@ class HttpClient:
         A write that may have arrived is sent again only if it ``is_repeatable``. The error of such a write has
         ``unknown_outcome`` set, also if a later attempt was refused.
         """
+        if method != "GET" and "//" in f"{path}/":  # a DELETE with an empty name would delete the whole collection
+            raise bad_request(f"the name or the namespace is empty in {path}: nothing was changed")
         response = await self._send(method, path, query, accept, body, is_repeatable=is_repeatable or method == "GET")
         try:
             return await response.json(content_type=None)

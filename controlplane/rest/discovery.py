@@ -31,10 +31,12 @@ __all__ = [
     "rows",
     "serves",
     "subresources",
+    "verbs_of",
     "versions",
 ]
 
 _VERBS: Final = ("create", "delete", "deletecollection", "get", "list", "patch", "update", "watch")
+_VERBS_OF_NAMESPACES: Final = tuple(verb for verb in _VERBS if verb != "deletecollection")
 #: Kinds whose objects are computed and not stored, with their verbs.
 _ANSWERED: Final[tuple[tuple[Kind, tuple[str, ...]], ...]] = (
     *((kind, ("get", "list")) for kind in usage.KINDS),
@@ -42,9 +44,14 @@ _ANSWERED: Final[tuple[tuple[Kind, tuple[str, ...]], ...]] = (
 )
 
 
+def verbs_of(kind: Kind) -> tuple[str, ...]:
+    """The verbs of a stored kind. As in Kubernetes, namespaces can be deleted only by name."""
+    return _VERBS_OF_NAMESPACES if kind.qualified == "namespaces" else _VERBS
+
+
 def rows(kinds: ServedKinds, api_version: str) -> list[tuple[Kind, tuple[str, ...]]]:
     """The kinds of one API version and their verbs, in the order in which ``kubectl get all`` shows them."""
-    rows = [*((kind, _VERBS) for kind in kinds), *_ANSWERED]
+    rows = [*((kind, verbs_of(kind)) for kind in kinds), *_ANSWERED]
     return sorted((row for row in rows if row[0].api_version == api_version), key=lambda row: row[0].resource)
 
 

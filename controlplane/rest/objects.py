@@ -137,8 +137,7 @@ class ObjectApi:
         traced, kind = request[REQUEST], target.kind
         traced.operation = attributes = request_attributes(request, target)
         serve = _method_of(request.method, attributes.verb, target)
-        if target.name and (problem := check_path_segment(target.name)):
-            raise bad_request(f"Name parameter invalid: {target.name[:300]!r}: {problem}")
+        _check_names(target, attributes.verb)
         traced.warnings = options.request_warnings(request)
         if kind.deprecation:
             traced.warnings.warn([kind.deprecation])
@@ -540,6 +539,8 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
     """Choose the method that serves a request. Raises ApiError if there is none."""
     kind = target.kind
     found: _Serve | None = None
+    if kind.is_custom and kind.namespaced and not target.namespace and verb not in ("list", "watch"):
+        raise status.no_such_resource()
     if verb == "watch":
         found = ObjectApi._watch if http_method == "GET" and kind is not special_writes.BINDING else None
     elif target.subresource:
@@ -552,11 +553,24 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
         found = _OF_BINDINGS.get(http_method)
     elif target.name:
         found = _OF_ONE.get(http_method)
-    elif verb == "list" or kind.namespaced == bool(target.namespace):
+    elif verb == "list" or (verb in discovery.verbs_of(kind) and not _lacks_namespace(target)):
         found = _OF_MANY.get(http_method)
     if found is None:
         raise status.no_such_method()
     return found
+
+
+def _lacks_namespace(target: RequestTarget) -> bool:
+    return target.kind.namespaced and not (target.namespace or target.has_empty_namespace)
+
+
+def _check_names(target: RequestTarget, verb: str) -> None:
+    """Refuse a name or namespace that no object can have. Only lists and watches may cover all namespaces."""
+    if (target.name or target.subresource) and (problem := check_path_segment(target.name)):
+        raise bad_request(f"Name parameter invalid: {target.name[:300]!r}: {problem}")
+    is_needed = target.kind.namespaced and verb not in ("list", "watch")
+    if (target.namespace or is_needed) and (problem := check_path_segment(target.namespace)):
+        raise bad_request(f"Namespace parameter invalid: {target.namespace[:300]!r}: {problem}")
 
 
 async def _break_off(request: web.Request, response: web.StreamResponse, error: ApiError) -> None:

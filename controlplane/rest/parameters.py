@@ -48,7 +48,6 @@ PATCH_TYPES: Final = {
     "application/json-patch+json": api_pb2.PatchRequest.JSON,
     APPLY_PATCH: api_pb2.PatchRequest.APPLY,
 }
-_EMPTY_NAMESPACE: Final = re.compile(r"^(/api/v1/|/apis/[^/]+/[^/]+/)namespaces//")
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
 #: Maximum length of a request id that a client chooses.
 _ID_MAX: Final = 64
@@ -63,21 +62,20 @@ _VERBS_OF_MANY: Final = {"GET": "list", "POST": "create", "DELETE": "deletecolle
 class RequestTarget:
     """The object or collection that a path refers to. ``name`` is empty for a collection. ``namespace`` is empty for
     all namespaces and for cluster-scoped kinds. ``is_watch`` is true for the old paths of watches, which begin with
-    ``watch/``."""
+    ``watch/``. ``has_empty_namespace`` is true for ``namespaces//``, with which some clients list all namespaces."""
 
     kind: Kind
     namespace: str
     name: str
     subresource: str = ""
     is_watch: bool = False
+    has_empty_namespace: bool = False
 
 
 def path_parts(request: web.Request) -> list[str]:
-    """The segments of the path. Some clients write an empty namespace for all namespaces."""
-    path = request.path
-    if "//" in path:  # the pattern is slow, and few paths need it
-        path = _EMPTY_NAMESPACE.sub(r"\1", path)
-    return [part for part in path.split("/") if part]
+    """The segments of the path. As in Kubernetes, slashes at its end are ignored. Other empty segments stay, because
+    without them the path would name other objects."""
+    return request.path.strip("/").split("/")
 
 
 def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> RequestTarget | None:
@@ -85,18 +83,20 @@ def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> Reque
     None if the path is not served."""
     if not parts:
         return None
-    namespace = ""
+    namespace = None
     is_watch, parts = _without_watch(parts)
     # /namespaces/N/status refers to the Namespace, but /namespaces/N/pods refers to the pods in it.
     if len(parts) > 2 and parts[0] == "namespaces" and parts[2] not in ("status", "finalize"):
         namespace, parts = parts[1], parts[2:]
     kind = kinds.at(api_version, parts[0])
-    if kind is None or (namespace and not kind.namespaced) or len(parts) > 3:
+    if kind is None or len(parts) > 3:
+        return None
+    if not kind.namespaced and (namespace or (namespace == "" and not kind.is_custom)):
         return None
     name, subresource = (*parts[1:], "", "")[:2]
-    if (name and kind.namespaced and not namespace) or (is_watch and subresource):
+    if (name and kind.namespaced and namespace is None) or (is_watch and subresource):
         return None
-    return RequestTarget(kind, namespace, name, subresource, is_watch)
+    return RequestTarget(kind, namespace or "", name, subresource, is_watch, has_empty_namespace=namespace == "")
 
 
 def _without_watch(parts: Sequence[str]) -> tuple[bool, Sequence[str]]:

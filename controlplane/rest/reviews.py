@@ -260,6 +260,6 @@ def find(api_version: str, parts: Sequence[str]) -> RequestTarget | None:
         case "v1", "namespaces", namespace, "serviceaccounts", name, "token":
             return RequestTarget(_TOKEN_REQUEST, namespace, name)
     target = target_of(REVIEWS, api_version, parts)
-    if target is None or target.name or target.kind.namespaced != bool(target.namespace):
+    if target is None or target.name or target.subresource or target.kind.namespaced != bool(target.namespace):
         return None
     return target

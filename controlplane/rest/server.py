@@ -161,7 +161,7 @@ class KubernetesApi:
                         response.headers.update(await self._flow.headers(self._identify(request)))
                 return response
 
-            return web.route(route.method, route.path, handle)
+            return web.route(route.method, route.path, handle, **route.kwargs)
 
         return [around(route) for route in routes]
 
@@ -247,6 +247,8 @@ class KubernetesApi:
             return await self._openapi(request, "/".join(parts))
         length = 1 if top == "api" else 2
         if not parts:
+            if top == "api" and request.method != "GET":  # Kubernetes answers every method for /apis
+                raise status.no_such_method()
             return await self._groups(request, core=top == "api")
         if len(parts) < length:
             return await self._group(request, parts[0])
@@ -289,7 +291,7 @@ class KubernetesApi:
                 raise status.no_such_method()
             return json_response(discovery.resources(self.kinds, api_version))
         target = target or target_of(special_writes.BINDINGS, api_version, parts)
-        if target is None:
+        if target is None or (target.kind is special_writes.BINDING and (target.name or len(parts) == 1)):
             raise status.no_such_resource()
         return await self._objects.serve(request, target)
 

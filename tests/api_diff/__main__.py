@@ -23,10 +23,12 @@ from tests.api_diff.cases import Run
 from tests.api_diff.comparison import Aspect
 from tests.api_diff.creates import run_creates
 from tests.api_diff.deletions import run_deletions
+from tests.api_diff.discovery import run_discovery
 from tests.api_diff.launch import own_servers, reference
 from tests.api_diff.managers import run_managers
 from tests.api_diff.misuses import run_misuses
 from tests.api_diff.patches import run_patches
+from tests.api_diff.paths import run_paths
 from tests.api_diff.protobuf import run_protobuf
 from tests.api_diff.recording import Recorder, Replay
 from tests.api_diff.report import with_results
@@ -42,6 +44,8 @@ _RECORDING: Final = Path(__file__).with_name("answers.jsonl.xz")
 #: The options that choose the recorded cases.
 _RECORDED: Final = {"seed": 1, "cases": 400, "every": 5, "kinds": "", "samples": "", "mode": None, "again": None}
 MODES: Final = {
+    "discovery": run_discovery,
+    "path": run_paths,
     "create": run_creates,
     "update": run_updates,
     "addition": run_additions,

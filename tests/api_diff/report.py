@@ -29,6 +29,8 @@ _ROWS: Final = (
     ("accepted or refused: sequences", Aspect.VERDICT, "sequence.*"),
     ("accepted or refused: special field managers", Aspect.VERDICT, "manager's sequence"),
     ("accepted or refused: deletions, subresources, bad requests", Aspect.VERDICT, "deletion|subresource|misuse"),
+    ("accepted or refused: discovery, methods and forms of paths", Aspect.VERDICT, "discovery|method|path"),
+    ("objects that are left after a request to an odd path", Aspect.OBJECT, "store after a path"),
     ("accepted or refused: protobuf", Aspect.VERDICT, "protobuf.*"),
     ("code and reason", Aspect.STATUS, ".*"),
     ("returned object", Aspect.OBJECT, ".*"),

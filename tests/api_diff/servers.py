@@ -141,6 +141,7 @@ class Server(Endpoint):
                 tls.load_cert_chain(file.name)
         self.kubeconfig, self.url, self.tls = kubeconfig, str(cluster["server"]), tls
         self.headers = {"User-Agent": "api-diff"}
+        self._may_watch = False
         if "token" in user:
             self.headers["Authorization"] = f"Bearer {user['token']}"
         self._connection = http.client.HTTPSConnection(
@@ -151,6 +152,7 @@ class Server(Endpoint):
         self._connection.close()
 
     def begin(self, request: Request) -> None:
+        self._may_watch = "/watch/" in request.url
         body = request.body
         if body is not None and not isinstance(body, bytes):
             body = compact(body).encode()
@@ -164,6 +166,9 @@ class Server(Endpoint):
     def finish(self) -> Answer:
         try:
             response = self._connection.getresponse()
+            if self._may_watch and response.status == 200:  # the body would never end
+                self.close()
+                return Answer(response.status, {})
             data = response.read()
         except (ConnectionError, http.client.IncompleteRead) as error:
             self.close()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.registry import Kind
+from controlplane.api.stored.storage import name_in_key
 from controlplane.kube.errors import bad_request
 from controlplane.kube.selector_text import (
     LabelRequirement,
@@ -28,6 +29,7 @@ __all__ = [
     "Term",
     "field_readers",
     "label_terms",
+    "may_select",
     "parse_field_selector",
     "parse_selectors",
     "required_term",
@@ -46,7 +48,7 @@ _LABEL: Final = LABELS + "."
 _NAME: Final = "metadata.name"
 _NODE: Final = "spec.nodeName"
 #: One term of a field selector. A backslash in the value escapes a backslash, a comma or an equals sign.
-_FIELD_TERM: Final = re.compile(r"(?:([^=!,]*+)(==|=|!=)((?:[^\\,=]|\\[\\,=])*+))?(?:,|\Z)")
+_FIELD_TERM: Final = re.compile(r"(?:([^=!,]++)(==|=|!=)((?:[^\\,=]|\\[\\,=])*+))?(?:,|\Z)")
 _ESCAPED: Final = re.compile(r"\\(.)")
 
 
@@ -122,7 +124,7 @@ def _field_terms(text: str) -> Iterator[tuple[str, bool, str]]:
             why = f"{quoted_selector(text[at:])} is not of the form path=value or path!=value"
             raise bad_request(f"unable to parse field selector {quoted_selector(text)}: {why}")
         at = match.end()
-        if match[1] or match[3]:
+        if match[1]:
             yield match[1], match[2] != "!=", _ESCAPED.sub(r"\1", match[3])
 
 
@@ -133,6 +135,14 @@ def required_value(field_selector: str, path: str) -> str:
         ApiError: the selector cannot be parsed.
     """
     return next((value for at, is_equal, value in _field_terms(field_selector) if at == path and is_equal), "")
+
+
+def may_select(field_selector: str, kind: Kind, key: bytes) -> bool:
+    """Whether a selector may match the object at a key, if only the key is known. Raises ApiError."""
+    namespace, name = name_in_key(kind, key)
+    known = {"metadata.namespace": namespace, _NAME: name}
+    terms = _field_terms(field_selector)
+    return all((known[path] == value) == is_equal for path, is_equal, value in terms if path in known)
 
 
 def required_term(label_selector: str, field_selector: str) -> Term | None:

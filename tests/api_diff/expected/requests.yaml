@@ -40,10 +40,3 @@
   mode: ^protobuf request$
   name: owner missing
   path: ^status\.(allowed|reason|error|evaluationError)$
-- deliberate: A DELETE of the collection of namespaces deletes those that it selects. Kubernetes answers 405.
-  reason: Release 0.5.0 serves this request, and its clients must keep working.
-  kind: ^Namespace$
-  mode: ^misuse$
-  case: delete a collection$
-  name: too lax
-  kubernetes: ^405
