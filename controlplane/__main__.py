@@ -105,6 +105,9 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
     "--archive-recipients", type=_FILE, help="File of public keys (qd snapshot keygen) that encrypt all backups."
 )
 @click.option("--encryption-provider-config", type=_FILE, help="EncryptionConfiguration for stored objects.")
+@click.option(
+    "--lost-encryption-keys", default="", metavar="PROVIDER:NAME,...", help="Start without these keys, which are lost."
+)
 @click.option("--audit-policy-file", type=_FILE, help="Policy (audit.k8s.io/v1) that selects the requests to log.")
 @click.option("--audit-log-path", help="File of the audit log, as JSON lines; - is standard output.")
 @click.option("--audit-log-maxsize", default=100, help="Size in megabytes at which the audit log is rotated.")
@@ -182,6 +185,7 @@ def main(
     archive_keep: str,
     archive_recipients: Path | None,
     encryption_provider_config: Path | None,
+    lost_encryption_keys: str,
     audit_policy_file: Path | None,
     audit_log_path: str | None,
     audit_log_maxsize: int,
@@ -270,6 +274,7 @@ def main(
             listen_metrics=listen_metrics,
             backup=backup,
             encryption_provider_config=encryption_provider_config,
+            lost_encryption_keys=tuple(filter(None, lost_encryption_keys.split(","))),
             audit=audit,
             cloud_provider=cloud_provider,
             cloud_config=cloud_config,

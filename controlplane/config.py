@@ -117,7 +117,8 @@ class ReplicaConfig:
             ``initial_cluster`` do not belong to this machine. Empty: bind the addresses in ``initial_cluster``.
         backup: where to save scheduled snapshots and archive the log. None: there are no backups.
         encryption_provider_config: an EncryptionConfiguration for the objects in the store. Must be the same on all
-            replicas: a replica without it cannot read encrypted objects, and writes objects unencrypted.
+            replicas. A replica does not start without the keys that the objects need.
+        lost_encryption_keys: the keys, as ``PROVIDER:NAME``, without which the replica starts all the same.
         audit: which requests to record, and where. None: only the logger ``quarterdeck.audit`` records them.
         cloud_provider: the provider whose controllers run while this replica leads: ``local`` or ``MODULE:CLASS``.
             Empty: none. Must be the same on all replicas.
@@ -157,6 +158,7 @@ class ReplicaConfig:
     listen_metrics: str = ""
     backup: BackupConfig | None = None
     encryption_provider_config: Path | None = None
+    lost_encryption_keys: tuple[str, ...] = ()
     audit: AuditConfig | None = None
     cloud_provider: str = ""
     cloud_config: Path | None = None
@@ -193,6 +195,8 @@ class ReplicaConfig:
             flags.append("--accept-tokens")
         if self.encryption_provider_config is not None:
             flags += ["--encryption-provider-config", str(self.encryption_provider_config)]
+        if self.lost_encryption_keys:
+            flags += ["--lost-encryption-keys", ",".join(self.lost_encryption_keys)]
         if self.audit is not None:
             flags += self.audit.flags()
         if self.cloud_config is not None:

@@ -50,7 +50,11 @@ async def take_from_budget(
     Raises:
         ApiError: TooManyRequests: the budget allows no disruption now. InternalError: several budgets guard the pod.
     """
-    budgets = [] if not namespace else (await list_page(store.kv, _BUDGETS, namespace)).objects()
+    if not namespace:
+        return ""  # the deletion that follows refuses the request
+    page = await list_page(store.kv, _BUDGETS, namespace)
+    page.check(may_omit=False)  # an unreadable budget may guard this pod
+    budgets = page.objects()
     found = await store.get(_PODS, namespace, name) if budgets else None
     if found is None:
         return ""  # the deletion that follows reports a missing pod

@@ -108,21 +108,21 @@ class ApiServer:
         self._clock = clock or SystemClock()
         self._rand = rand = rand or SystemRand()
         self.flow = flow or FlowControl(self._clock, rand)
-        self._store = ObjectStore(kv, rand)
-        self._indexes = SelectorIndexes(kv, self._store.converter, self._clock)
-        self._watches = Watches(kv, self._indexes, self._store.converter, self._clock)
+        self.store = ObjectStore(kv, rand)
+        self._indexes = SelectorIndexes(kv, self.store.converter, self._clock)
+        self._watches = Watches(kv, self._indexes, self.store.converter, self._clock)
         self.addresses = ServiceAddresses(kv, rand, service_cidr)
         self.served_kinds = kinds = ServedKinds()
         access = access or AccessSettings()
-        tokens = ServiceAccountTokens(self._store, self._clock, rand, access.issuer, access.audiences)
-        self.access = Access(self, self._store, kinds, self._clock, tokens, certificates=certificates, settings=access)
-        self.admission = Admission(self._store, kinds, self._clock, rand, disabled_plugins)
+        tokens = ServiceAccountTokens(self.store, self._clock, rand, access.issuer, access.audiences)
+        self.access = Access(self, self.store, kinds, self._clock, tokens, certificates=certificates, settings=access)
+        self.admission = Admission(self.store, kinds, self._clock, rand, disabled_plugins)
         self.admission.policies.why = self.access.why
-        self.chain = AdmissionChain(self._store, kinds, self.access, self._clock, rand, disabled_plugins)
+        self.chain = AdmissionChain(self.store, kinds, self.access, self._clock, rand, disabled_plugins)
         self.limits, self.priorities = self.chain.limits, self.chain.priorities
-        self._writes = Writes(self._store, self.addresses, self.admission, self.chain, self._clock, rand)
+        self._writes = Writes(self.store, self.addresses, self.admission, self.chain, self._clock, rand)
         self.on_write = self._writes.on_write
-        self.running = RunningPods(self._store, agents)
+        self.running = RunningPods(self.store, agents)
         #: The caller of writes without an origin, whether webhooks review them, and their usual field manager.
         self._own: tuple[AuthenticatedCaller, bool, str] = (CONTROL_PLANE, True, CONTROLLER_MANAGER)
 
@@ -176,13 +176,13 @@ class ApiServer:
     async def _is_missing(self, resource: str, namespace: str, name: str) -> bool:
         """Whether this replica's store lacks an object. Controllers wait for the bootstrap of each new leader, and this
         read is faster than a create that Raft refuses."""
-        found, _ = await self._store.find(self.served_kinds.of_resource(resource), namespace, name, serializable=True)
+        found, _ = await self.store.find(self.served_kinds.of_resource(resource), namespace, name, serializable=True)
         return found is None
 
     async def _make_roles_and_classes(self, api: ApiServer) -> None:
-        await make_default_roles(api, self._store, now_s=self._now_s(), rand=self._rand)
+        await make_default_roles(api, self.store, now_s=self._now_s(), rand=self._rand)
         await make_local_class(
-            self._store, self.served_kinds.of_resource("storageclasses"), now_s=self._now_s(), rand=self._rand
+            self.store, self.served_kinds.of_resource("storageclasses"), now_s=self._now_s(), rand=self._rand
         )
         ingresses = self.served_kinds.of_resource("ingresses")
         await self.chain.ingress_classes.make_built_in(ingresses, now_s=self._now_s(), rand=self._rand)
@@ -195,15 +195,21 @@ class ApiServer:
     async def stored(self, request: api_pb2.GetRequest) -> Stored:
         """The object of :meth:`get`, in its stored form."""
         kind = self.served_kinds.of_resource(request.resource)
-        return await self._store.require(kind, request.namespace, request.name, serializable=request.serializable)
+        return await self.store.require(kind, request.namespace, request.name, serializable=request.serializable)
 
     async def list(self, request: api_pb2.ListRequest) -> api_pb2.ListResponse:
-        """List one page of objects, or all objects."""
+        """List one page of objects, or all objects, for the control plane; see ``stored.unreadable``."""
         return api_pb2.ListResponse.FromString(await (await self.page(request)).serialized())
 
     async def page(self, request: api_pb2.ListRequest) -> Page:
         """The page of :meth:`list`, in its stored form."""
-        return await self._indexes.page(self.served_kinds.of_resource(request.resource), request)
+        page = await self.unchecked_page(request)
+        page.check(may_omit=True)
+        return page
+
+    def unchecked_page(self, request: api_pb2.ListRequest) -> Coroutine[Any, Any, Page]:
+        """The page of :meth:`page`, for a caller that calls ``Page.check`` itself."""
+        return self._indexes.page(self.served_kinds.of_resource(request.resource), request)
 
     @asynccontextmanager
     async def watch(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[api_pb2.WatchEvent]]:
@@ -218,12 +224,12 @@ class ApiServer:
             yield (one.SerializeToString() async for batch in batches for one in batch)
 
     def watch_batches(
-        self, request: api_pb2.WatchRequest, listed: Callable[[Page], None] | None = None
+        self, request: api_pb2.WatchRequest, listed: Callable[[Page], None] | None = None, *, may_omit: bool = True
     ) -> AbstractAsyncContextManager[AsyncIterator[Sequence[ObjectEvent]]]:
         """Watch objects as :meth:`watch` does, but yield all events that are ready together. ``listed`` gets the
-        existing objects, if the watch begins with them."""
+        existing objects, if the watch begins with them. For ``may_omit``, see ``Watches.open``."""
         kind = self.served_kinds.of_resource(request.resource)
-        watch = self._watches.open(kind, request, listed)
+        watch = self._watches.open(kind, request, listed, may_omit=may_omit)
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
 
     async def kinds(self, request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
@@ -282,7 +288,7 @@ class ApiServer:
         """
         if not kind.is_unconverted or origin.caller is not CONTROL_PLANE:
             return kind
-        return kind.in_version(await self._store.stored_version(kind, namespace, name))
+        return kind.in_version(await self.store.stored_version(kind, namespace, name))
 
     async def status_updated(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> Stored:
         """Replace the status only. If the request has a resource version, it must equal the stored one."""
@@ -467,7 +473,7 @@ class ApiServer:
         for attempt in range(ATTEMPTS_MAX):
             options.request_id = attempt_id(request.options.request_id, attempt)
             unchanged = await take_from_budget(
-                self._store, self._writes, origin, request.namespace, request.name, options, self._now_s()
+                self.store, self._writes, origin, request.namespace, request.name, options, self._now_s()
             )
             try:
                 return await self._delete(
@@ -510,7 +516,7 @@ class ApiServer:
 
     async def bind(self, request: api_pb2.BindRequest, origin: Request | None = None) -> api_pb2.BindResponse:
         """Bind pods to nodes; see ``api.binding``."""
-        results = await bind(self._store, request.bindings, options=request.options, now_s=self._now_s())
+        results = await bind(self.store, request.bindings, options=request.options, now_s=self._now_s())
         for binding, result in zip(request.bindings, results, strict=True):
             if result.bound and not request.options.dry_run:
                 record(origin or self._own_request(), _PODS, binding.namespace, binding.name, "bind", self._kv.revision)

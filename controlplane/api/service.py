@@ -34,6 +34,7 @@ from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.identity import IdentityKind
 from controlplane.base.limits import REQUEST_S_MAX, UNREAD_S_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.open_streams import OpenStreams, StaleError, StreamKind
@@ -152,7 +153,7 @@ class ResourceService:
         pb = api_pb2
         self._calls = {
             "Get": _Call(pb.GetRequest, api.stored, "GET", writes=False),
-            "List": _Call(pb.ListRequest, api.page, "LIST", writes=False, one=False),
+            "List": _Call(pb.ListRequest, api.unchecked_page, "LIST", writes=False, one=False),
             "Kinds": _Call(pb.KindsRequest, api.kinds, "GET", writes=False),
             "Create": _Call(pb.CreateRequest, api.created, "POST"),
             "Update": _Call(pb.UpdateRequest, api.updated, "PUT"),
@@ -203,6 +204,9 @@ class ResourceService:
                 request.begin_step("read")
                 answer = await call.run(message)
                 if isinstance(answer, Page):
+                    # An HTTP client's get or watch lists one object only to learn the newest revision.
+                    if answer.unreadable and request.operation.verb not in ("get", "watch"):
+                        answer.check(may_omit=_is_agent(request))
                     request.answers_with(answer.size_bytes)
                     if reads_peers(request.identity, message):
                         answer = reduced_list(await answer.serialized())
@@ -273,7 +277,7 @@ class ResourceService:
                     request.ticket.answers_with(page.size_bytes, copies=1)  # events are serialized in small batches
                     request.ticket.free_seats()
 
-            async with self._api.watch_batches(message, listed) as batches:
+            async with self._api.watch_batches(message, listed, may_omit=_is_agent(request)) as batches:
                 self.streams.check_fresh()
                 # The headers tell the client that the watch is open, because the first event may come much later.
                 await stream.send_initial_metadata(())
@@ -469,6 +473,10 @@ def _operation(name: str, call: _Call, kind: Kind | None, message: Any) -> Attri
         named = getattr(message.object, message.object.WhichOneof("kind")).metadata
     subresource = subresource or _subresource(call, message)
     return attributes_of(kind, verb, getattr(named, "namespace", ""), getattr(named, "name", ""), subresource)
+
+
+def _is_agent(request: Request) -> bool:
+    return request.identity is not None and request.identity.kind is IdentityKind.NODE
 
 
 def _subresource(call: _Call, message: Any) -> str:

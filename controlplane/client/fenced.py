@@ -9,8 +9,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from controlplane.base.errors import QuarterdeckError
-from controlplane.client.interface import ApiClient, ConflictError, FencedError, ListResult, NotFoundError
+from controlplane.base.errors import Code, QuarterdeckError
+from controlplane.client.interface import (
+    ApiClient,
+    ConflictError,
+    FencedError,
+    ListResult,
+    NotFoundError,
+    UnreadableError,
+)
 from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
@@ -75,9 +82,14 @@ class FencedClient:
         field_selector: str = "",
         limit: int = 0,
         token: str = "",
+        may_omit: bool = False,
     ) -> ListResult[ObjT]:
-        """List objects linearizably. With ``limit``, the result is one page."""
-        return await self._client.list(
+        """List objects linearizably. With ``limit``, the result is one page.
+
+        Raises:
+            UnreadableError: a stored object cannot be read, and ``may_omit`` is false.
+        """
+        page = await self._client.list(
             kind,
             namespace=namespace,
             label_selector=label_selector,
@@ -85,6 +97,9 @@ class FencedClient:
             limit=limit,
             continue_token=token,
         )
+        if page.incomplete and not may_omit:
+            raise UnreadableError(Code.INTERNAL, page.incomplete, reason="StoreReadError")
+        return page
 
     async def write(self, send: Callable[[api_pb2.Fence], Awaitable[ResultT]]) -> ResultT:
         """Call ``send`` with the fence. All writes pass here, also those that the resource API does not have."""

@@ -73,13 +73,15 @@ class WatchEvent(Generic[ObjT]):
 
 @dataclass(frozen=True, slots=True)
 class ListResult(Generic[ObjT]):
-    """A page of objects at one revision."""
+    """A page of objects at one revision. ``incomplete`` is set only for the control plane and the agents: it names
+    the values that cannot be read. For other callers, such a list raises UnreadableError."""
 
     items: list[ObjT]
     resource_version: str
     continue_token: str = ""
     remaining: int = 0
     warnings: tuple[str, ...] = field(default=())
+    incomplete: str = ""
 
 
 class ObjectSource(Protocol):

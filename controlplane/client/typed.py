@@ -63,8 +63,8 @@ class TypedClient:
         serializable: bool = False,
     ) -> ListResult[ObjT]:
         """Return the matching objects at one revision, as a ListResult. With ``limit``, pass its ``continue_token`` to
-        get the next page. Raises ExpiredError if the token's revision is compacted, and ApiError if a selector is
-        invalid."""
+        get the next page. Raises ExpiredError if the token's revision is compacted, UnreadableError if a stored object
+        cannot be read, and ApiError if a selector is invalid."""
         request = api_pb2.ListRequest(
             resource=info_of(kind).resource,
             namespace=namespace,
@@ -80,6 +80,7 @@ class TypedClient:
             resource_version=page.resource_version,
             continue_token=page.continue_token,
             remaining=page.remaining_item_count,
+            incomplete=page.incomplete,
         )
 
     async def create(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT:

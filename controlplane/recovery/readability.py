@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -16,10 +17,12 @@ from controlplane.api.stored.storage import ENCRYPTED, REGISTRY
 from controlplane.base.limits import MIB
 from controlplane.base.text import printable
 from controlplane.pb.etcd.kv_pb2 import KeyValue
+from controlplane.recovery.installation import Installation
+from controlplane.store.key_classes import ALLOWS_UNREADABLE, ENCRYPTION_RECORD
 from controlplane.store.keyspace import Keyspace, key_range, prefix_end
 from controlplane.store.wire import value_of
 
-__all__ = ["read_encryption", "samples_of", "why_unreadable"]
+__all__ = ["allowing_unreadable", "read_encryption", "samples_of", "why_unreadable"]
 
 #: aescbc accepts a wrong key for one value in 256, so one sample would not be enough.
 _SAMPLES_EACH: Final = 3
@@ -30,6 +33,13 @@ _SAMPLES_BYTES_MAX: Final = MIB
 def read_encryption(file: Path | None) -> Encryption:
     """Read a configuration. Without a file, only plain values can be read. Raises ConfigError."""
     return Encryption({}) if file is None else Encryption.read(file)
+
+
+def allowing_unreadable(installation: Installation) -> Installation:
+    """Tell the replicas of the restored cluster that they may start without the keys that they lack now."""
+    key, revision = ENCRYPTION_RECORD.keys[0], installation.revision
+    record = KeyValue(key=key, value=ALLOWS_UNREADABLE, version=1, create_revision=revision, mod_revision=revision)
+    return replace(installation, keys={**installation.keys, key: record})
 
 
 def samples_of(keyspace: Keyspace) -> list[KeyValue]:

@@ -48,7 +48,6 @@ from controlplane.api.ownership.managers import KUBELET
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.encrypted_store import EncryptedStore
-from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
@@ -78,11 +77,13 @@ from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc, stores_pb2_grpc, timeline_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
+from controlplane.recovery.readability import read_encryption
 from controlplane.server.backend import Backend, EmbeddedBackend, certificate_behind, make_backend
 from controlplane.server.backup_status import BackupFollower
 from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from controlplane.server.draining import ReplicaDrain
+from controlplane.server.encryption_keys import KeyCheck
 from controlplane.server.flow_schemas import follow_flow_schemas
 from controlplane.server.freshness import PATIENCE_S, follow_freshness
 from controlplane.server.leadership import LeaderWork, Manage
@@ -277,8 +278,10 @@ class App:
             config, had_data=had_data, founding=founding, clock=clock, rand=rand, tls=self.tls
         )
         self.kv: KVStore = self.backend.kv
+        encryption = read_encryption(config.encryption_provider_config)
         if config.encryption_provider_config is not None:
-            self.kv = EncryptedStore(self.kv, Encryption.read(config.encryption_provider_config))
+            self.kv = EncryptedStore(self.kv, encryption)
+        self._keys = KeyCheck(self.backend.kv, encryption, config.lost_encryption_keys, clock)
         self.group = self.backend.group
         self._streams = self.backend.streams
         self._moves = MoveParticipant(config, self.backend, clock, rand)
@@ -300,6 +303,7 @@ class App:
             flow=self.flow,
         )
         self.api.access.tokens.keys.revocations = self._revocations
+        self.api.store.before_write = self._keys.before_write
 
     def _revocations(self) -> Revocations:
         return self.tls.revocations if self.tls is not None else Revocations()
@@ -441,6 +445,7 @@ class App:
         self._spawn(
             follow_freshness(self.backend.catch_up, self._on_freshness, self._machine_clock, patience_s), "freshness"
         )
+        self._spawn(self._keys.run(), "encryption-keys")
         self._spawn(self._drain.run(), "drain")
         self._spawn(self._moves.run(), "moves")
         self._spawn(self.sessions.run(), "sessions")
@@ -497,6 +502,7 @@ class App:
         if self.group.status().leader:
             with suppress(StatusError, TimeoutError):
                 async with asyncio.timeout(_WARM_UP_S):
+                    await self._keys.passed.wait()
                     await self.informers.wait_synced()
                     await self.webhooks.look()
                     # The replica has fallen behind again while it imported modules and listed objects.
@@ -853,6 +859,8 @@ class App:
     # -- health ----------------------------------------------------------------------------------------------------
 
     async def _note_synced(self) -> None:
+        await self._keys.passed.wait()
+        self.api.store.before_write = None
         await self.informers.wait_synced()
         await self._port_opened.wait()
         self._caches_synced.set()

@@ -15,8 +15,10 @@ from typing import Final
 
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored import storage
-from controlplane.api.stored.objects import kv_errors, read_listed
+from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.places import ObjectKeys, moved_at
+from controlplane.api.stored.unreadable import UnreadableValue, is_omissible, read_listed
+from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
@@ -107,19 +109,19 @@ class ChangeReader:
             if not events:
                 continue
             kind, changes = places.kind, KindChanges(resource=resource)
-            try:
-                for event in events.values():
-                    await turns.give()
-                    kv, stored = event.kv, None
-                    if event.type == Event.PUT:
-                        stored = await call_cooperatively(len(kv.value), read_listed, kind, kv)
-                    if stored is None:
-                        namespace, name = storage.name_in_key(kind, kv.key)
-                        changes.deleted.add(namespace=namespace, name=name)
-                    else:
-                        changes.objects.append(stored.SerializeToString())
-            except UnavailableError:  # this replica cannot decrypt a value; a list reports that, if it is still so
-                answer.expired.append(resource)
+            for event in events.values():
+                await turns.give()
+                kv, stored = event.kv, None
+                if event.type == Event.PUT:
+                    stored = await call_cooperatively(len(kv.value), read_listed, kind, kv)
+                if isinstance(stored, Stored):
+                    changes.objects.append(stored.SerializeToString())
+                elif isinstance(stored, UnreadableValue) and not is_omissible(kind, stored):
+                    answer.expired.append(resource)  # a list reports the value, if it is still unreadable
+                    break
+                else:
+                    namespace, name = storage.name_in_key(kind, kv.key)
+                    changes.deleted.add(namespace=namespace, name=name)
             else:
                 answer.kinds.append(changes)
         return answer

@@ -78,8 +78,13 @@ NODE_RECORDS: Final = StoredFact(
 POD_RANGES: Final = StoredFact("pod ranges", _KEPT, _own("podcidrs/"))
 #: The lineages that another cluster's snapshot has replaced. Their agents still belong to this installation.
 FORMER_LINEAGES: Final = StoredFact("former lineages", _KEPT, _own("former-lineages/"), is_busy=True)
+#: The encryption keys that the replicas had last; see ``server.encryption_keys``.
+ENCRYPTION_RECORD: Final = StoredFact("record of encryption keys", _KEPT, _own("encryption"), is_busy=True)
+#: The value that a restore with ``--allow-unreadable`` gives that record.
+ALLOWS_UNREADABLE: Final = b"allow-unreadable"
 
 STORED_FACTS: Final = (
+    ENCRYPTION_RECORD,
     BACKUP_SETTINGS,
     BACKUP_STATUS,
     BACKUP_KINDS,

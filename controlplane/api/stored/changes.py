@@ -1,7 +1,7 @@
 """The change of an object, and the event that a watch reports for it.
 
-Objects that do not match the selector, and values that are no objects, do not exist for a watch. It reports an object
-as added when it starts to match, and as deleted when it no longer matches.
+Objects that do not match the selector do not exist for a watch. It reports an object as added when it starts to match,
+and as deleted when it no longer matches. For values that are no objects, see ``unreadable``.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ from typing import Any, Final
 
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage, versions
-from controlplane.api.stored.objects import read_listed
 from controlplane.api.stored.selectors import Predicate
+from controlplane.api.stored.unreadable import UnreadableValue, read_listed
 from controlplane.api.stored.versions import Stored
-from controlplane.base.errors import Code
-from controlplane.kube.errors import ExpiredError, UnavailableError, UnreadableError
+from controlplane.kube.errors import UnreadableError
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
 
@@ -52,37 +51,41 @@ class ObjectEvent:
 class ObjectChange:
     """The states of an object before and after an event of the store. A state is None if there was no valid object.
 
-    Raises:
-        ExpiredError: this replica cannot decrypt the value. A new list does not need it if the object has changed.
+    Attributes:
+        unreadable: the new value, if it is no valid object.
+        is_obscure: whether a state is unknown, so that only the key tells which selectors match.
     """
 
-    __slots__ = ("_events", "before", "now", "revision", "size_bytes")
+    __slots__ = ("_events", "before", "is_obscure", "key", "now", "revision", "size_bytes", "unreadable")
 
     def __init__(self, kind: Kind, event: kv_pb2.Event) -> None:
         kv = event.kv
+        self.key = kv.key
         self.revision = kv.mod_revision
         self.now: Stored | None = None
         self.before: Stored | None = None
         self._events: dict[int, ObjectEvent] = {}
-        try:
-            if event.type == kv_pb2.Event.DELETE:
-                versions.retire(kind, kv.key)
-            else:
-                self.now = read_listed(kind, kv)
-        except UnavailableError as error:
-            raise ExpiredError(Code.OUT_OF_RANGE, f"{error.message}: list again", reason="Expired") from error
+        self.unreadable: UnreadableValue | None = None
+        if event.type == kv_pb2.Event.DELETE:
+            versions.retire(kind, kv.key)
+        elif isinstance(item := read_listed(kind, kv), UnreadableValue):
+            self.unreadable = item
+        else:
+            self.now = item
+        self.is_obscure = self.unreadable is not None
         if kv.create_revision != self.revision and event.HasField("prev_kv"):
             with suppress(UnreadableError):  # the error was counted when the value was written
                 self.before = versions.read(kind, event.prev_kv, is_newest=False)
-        elif kv.create_revision != self.revision:
+        if kv.create_revision != self.revision and self.before is None:
             self.before = Stored.of(kind, kind.new_object(*storage.name_in_key(kind, kv.key)))
+            self.is_obscure = True
         self.size_bytes = EVENT_BYTES + sum([len(state.value) for state in (self.now, self.before) if state])
 
     def event(self, matches: Predicate | None) -> ObjectEvent | None:
         """The event for a watch with this selector; None if the watch reports nothing.
 
-        If the previous state is compacted, only the object's name is known. The watch then reports a change or a
-        deletion in any case: a superfluous event does no harm, but a missing one would.
+        If the previous state is compacted or unreadable, only the object's name is known. The watch then reports a
+        change or a deletion in any case: a superfluous event does no harm, but a missing one would.
         """
         now, before = self.now, self.before
         if matches is not None:

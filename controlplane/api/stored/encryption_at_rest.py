@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
@@ -31,8 +32,10 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.config_file import Section, read_config
 
-__all__ = ["ClosedError", "Encryption", "OpenedValue", "resource_at"]
+__all__ = ["PLAIN", "ClosedError", "Encryption", "OpenedValue", "key_name_of", "resource_at"]
 
+#: The provider of values that are not encrypted.
+PLAIN: Final = "identity"
 #: Nonces must not come from a seeded generator: two values with the same nonce and key reveal their contents.
 _RAND: Final = SystemRand()
 _REGISTRY: Final = REGISTRY.encode()
@@ -130,6 +133,7 @@ class _Key(NamedTuple):
 
     prefix: bytes
     cipher: _Cipher | None
+    fingerprint: str = ""
 
 
 class Encryption:
@@ -170,6 +174,21 @@ class Encryption:
                 rules[group, resource] = rules.get((group, resource), ()) + keys
         return cls(rules)
 
+    def fingerprints(self) -> tuple[str, ...]:
+        """All keys as ``PROVIDER:NAME:FINGERPRINT``. A fingerprint tells secrets apart, but does not reveal them."""
+        keys = (key for keys in self._rules.values() for key in keys)
+        return tuple(sorted({f"{key_name_of(key.prefix)}:{key.fingerprint}" for key in keys}))
+
+    def resources(self) -> tuple[str, ...]:
+        """The resources whose new values are encrypted, as the file names them."""
+        encrypted = (named for named, keys in self._rules.items() if keys[0].cipher is not None)
+        return tuple(sorted(f"{resource}.{group}".removesuffix(".") for group, resource in encrypted))
+
+    def has_rule_for(self, name: str) -> bool:
+        """Whether a rule covers one of another configuration's :meth:`resources`, even if only with ``identity``."""
+        resource, _, group = name.partition(".")
+        return not self._rules.keys().isdisjoint([(group, resource), (group, "*"), ("*", "*")])
+
     def _keys_for(self, place: bytes) -> tuple[_Key, ...]:
         """The keys for the kind of the object at ``place``. Empty if its values are not encrypted."""
         found = resource_at(place)
@@ -196,7 +215,7 @@ class Encryption:
         if not keys and not sealed:
             return OpenedValue(value, stale=False)
         why = ""
-        for number, (prefix, cipher) in enumerate(keys):
+        for number, (prefix, cipher, _) in enumerate(keys):
             if cipher is None:
                 if not sealed:
                     return OpenedValue(value, stale=number > 0)
@@ -210,11 +229,18 @@ class Encryption:
         raise ClosedError(why or f"it is encrypted by {shown(value)}, which the encryption configuration does not have")
 
 
-def shown(value: bytes) -> str:
-    """The provider and key name in the prefix of an encrypted value."""
+def key_name_of(value: bytes) -> str:
+    """The provider and key name in the prefix of a stored value, such as ``aesgcm:key1``, or :data:`PLAIN`."""
+    if not value.startswith(ENCRYPTED):
+        return PLAIN
     provider, _, key = value[len(ENCRYPTED) : len(ENCRYPTED) + 300].partition(b":v1:")
-    name = key.partition(b":")[0].decode(errors="backslashreplace")
-    return f"{provider[:20].decode(errors='backslashreplace')!r}, key {name!r}"
+    return (provider[:20] + b":" + key.partition(b":")[0]).decode(errors="backslashreplace")
+
+
+def shown(value: bytes) -> str:
+    """The provider and key name of an encrypted value, for messages."""
+    provider, _, name = key_name_of(value).partition(":")
+    return f"{provider!r}, key {name!r}"
 
 
 def resource_at(place: bytes) -> tuple[str, str] | None:
@@ -299,4 +325,5 @@ def _key(key: Section, provider: str, make: Callable[[bytes], Any], sizes: tuple
         cipher = make(secret)
     except ImportError as error:
         raise ConfigError("the provider secretbox needs PyNaCl: pip install 'quarterdeck[secretbox]'") from error
-    return _Key(ENCRYPTED + f"{provider}:v1:{key.text('name')}:".encode(), cipher)
+    fingerprint = hashlib.sha256(b"quarterdeck key fingerprint" + secret).hexdigest()[:16]
+    return _Key(ENCRYPTED + f"{provider}:v1:{key.text('name')}:".encode(), cipher, fingerprint)

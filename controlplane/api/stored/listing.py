@@ -12,7 +12,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -21,9 +21,10 @@ from typing import Any, Final
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.conversion import Converter
-from controlplane.api.stored.objects import kv_errors, read_listed
+from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
+from controlplane.api.stored.unreadable import UnreadableValue, incomplete_list, is_omissible, missing_key, read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import SystemClock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
@@ -33,7 +34,7 @@ from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_req
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.kv import KVStore
 
-__all__ = ["Page", "list_page", "token_at", "token_at_newest", "token_from", "too_large_version"]
+__all__ = ["Page", "list_page", "read_page", "token_at", "token_at_newest", "token_from", "too_large_version"]
 
 #: In a token, stands for the newest revision.
 _NEWEST: Final = -1
@@ -47,13 +48,22 @@ _MACHINE: Final = SystemClock()
 @dataclass(frozen=True, slots=True)
 class Page:
     """One page of a list: objects at one revision. ``remaining`` is the number of further objects, or 0 if it is
-    unknown."""
+    unknown. ``unreadable`` are the values that ``items`` lacks."""
 
     kind: Kind
     items: list[Stored]
     revision: int
     continue_token: str
     remaining: int
+    unreadable: Sequence[UnreadableValue] = ()
+
+    def check(self, *, may_omit: bool) -> None:
+        """Raise ApiError if the page lacks a value. With ``may_omit``, only if that value is not omissible."""
+        for value in self.unreadable:
+            if not may_omit:
+                raise incomplete_list(self.kind, self.unreadable)
+            if not is_omissible(self.kind, value):
+                raise missing_key(value)
 
     @property
     def size_bytes(self) -> int:
@@ -70,10 +80,18 @@ class Page:
             if not number % _OBJECTS_AT_ONCE:
                 await turns.give()
             items.append(item.SerializeToString())
-        return storage.list_response_bytes(items, self.revision, self.continue_token, self.remaining)
+        incomplete = incomplete_list(self.kind, self.unreadable).message if self.unreadable else ""
+        return storage.list_response_bytes(items, self.revision, self.continue_token, self.remaining, incomplete)
 
 
-async def list_page(
+async def list_page(kv: KVStore, kind: Kind, namespace: str, **options: Any) -> Page:
+    """Call :func:`read_page` for the control plane itself. Raises ApiError if a value is not omissible."""
+    page = await read_page(kv, kind, namespace, **options)
+    page.check(may_omit=True)
+    return page
+
+
+async def read_page(
     kv: KVStore,
     kind: Kind,
     namespace: str,
@@ -86,7 +104,7 @@ async def list_page(
 ) -> Page:
     """List up to ``limit`` objects of a kind (0: all), in one namespace or, if ``namespace`` is empty, in all.
 
-    Custom kinds need a ``converter``.
+    Custom kinds need a ``converter``. The caller must call :meth:`Page.check`.
 
     Raises:
         ExpiredError: the token's revision is compacted. Start the list again.
@@ -107,6 +125,7 @@ async def list_page(
     prefixes = [prefix for prefix in places.prefixes if start < storage.prefix_end(prefix)]
     start = max(start, prefixes[0])
     items: list[Stored] = []
+    unreadable: list[UnreadableValue] = []
     turns = CooperativeLoop(_MACHINE)
     while True:
         chunk = min(limit - len(items), LIST_PAGE_MAX) if limit else LIST_PAGE_MAX
@@ -134,7 +153,9 @@ async def list_page(
             elif not number % _OBJECTS_AT_ONCE:
                 await turns.give()
             item = await call_cooperatively(size_bytes, read_listed, kind, found)
-            if item is not None and (matches is None or matches(item.message())):
+            if isinstance(item, UnreadableValue):
+                unreadable.append(item)
+            elif matches is None or matches(item.message()):
                 items.append(item)
         if response.more:
             start = response.kvs[-1].key + b"\0"
@@ -142,10 +163,10 @@ async def list_page(
             del prefixes[0]
             start = prefixes[0]
         else:
-            return Page(kind, items, revision, "", 0)
+            return Page(kind, items, revision, "", 0, unreadable)
         if limit and len(items) >= limit:
             remaining = response.count - len(response.kvs) if matches is None and moved else 0
-            return Page(kind, items, revision, token_from(revision, start), remaining)
+            return Page(kind, items, revision, token_from(revision, start), remaining, unreadable)
         await turns.pause()
 
 

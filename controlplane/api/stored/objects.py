@@ -10,17 +10,15 @@ write uses the same ids, so an attempt that was already committed is not repeate
 from __future__ import annotations
 
 import hashlib
-import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Final
 
-from controlplane.api import metrics
 from controlplane.api.registry import Kind
 from controlplane.api.stored import places, storage, versions
 from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.encrypted_store import EncryptedStore
+from controlplane.api.stored.unreadable import read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError
@@ -33,7 +31,6 @@ from controlplane.kube.errors import (
     FencedError,
     NotFoundError,
     UnavailableError,
-    UnreadableError,
     bad_request,
 )
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -52,11 +49,8 @@ __all__ = [
     "kv_errors",
     "put_op",
     "read_keys",
-    "read_listed",
     "read_or_skip",
 ]
-
-log = logging.getLogger("quarterdeck.api")
 
 _MOD: Final = etcd.Compare.MOD
 _EQUAL: Final = etcd.Compare.EQUAL
@@ -84,6 +78,8 @@ class ObjectStore:
     def __init__(self, kv: KVStore, rand: Rand | None = None) -> None:
         self.kv = kv
         self.converter = Converter(rand or SystemRand())
+        #: Is awaited before each commit, and may refuse it with ApiError.
+        self.before_write: Callable[[], Awaitable[None]] | None = None
 
     async def is_stale(self, key: bytes) -> bool:
         """Whether a value must be written again although it does not change, because new values use another encryption
@@ -177,6 +173,8 @@ class ObjectStore:
             FencedError: the fence's key has another mod revision.
             UnavailableError: the transaction was not executed. With ``unknown_outcome``, it may have been.
         """
+        if self.before_write is not None:
+            await self.before_write()
         fences = fence_revisions(fence)
         expected = {**compare, **fences}
         # A retry may get the result of an attempt that another release made. So all releases read the same keys on
@@ -219,43 +217,9 @@ async def read_keys(
 
 
 def read_or_skip(kind: Kind, kv: KeyValue) -> bytes | None:
-    """Read a value as ``storage.read`` does, but return None if it is no valid object. Lists and watches then skip it.
-    Each occurrence is counted, but only the first one is logged."""
-    try:
-        return versions.read(kind, kv).raw
-    except UnreadableError as error:
-        _count_unreadable(kind, kv, error)
-        return None
-
-
-def read_listed(kind: Kind, kv: KeyValue) -> Stored | None:
-    """Read the record of a value for lists and watches, or skip it as :func:`read_or_skip` does. Their readers treat a
-    missing object as deleted.
-
-    Raises:
-        UnavailableError: the value is encrypted, and this replica lacks the key. If the object were skipped, agents
-            would stop its pod, and controllers would create another. Secrets are skipped all the same: nothing here
-            acts on them, and a Secret whose key is lost must not block lists.
-    """
-    try:
-        return versions.read(kind, kv)
-    except UnreadableError as error:
-        _count_unreadable(kind, kv, error)
-    if kv.value.startswith(storage.ENCRYPTED) and kind.acted_on and kind.qualified != "secrets":
-        place = kv.key.decode(errors="backslashreplace")
-        text = f"{place} is encrypted, and this replica cannot read it: all replicas need the same keys"
-        raise UnavailableError(Code.UNAVAILABLE, text, reason="ServiceUnavailable")
-    return None
-
-
-def _count_unreadable(kind: Kind, kv: KeyValue, error: UnreadableError) -> None:
-    metrics.DECODE_ERRORS.labels(kind.group, kind.resource).inc()
-    _log_unreadable(kv.mod_revision, error.message)
-
-
-@lru_cache(maxsize=1_000)  # the cache avoids repeated log lines: every list and watch reads the same value
-def _log_unreadable(revision: int, message: str) -> None:
-    log.error("event=unreadable_value revision=%d reason=%s", revision, message)
+    """Read a value as ``storage.read`` does, but return None if it is no valid object."""
+    item = read_listed(kind, kv)
+    return item.raw if isinstance(item, Stored) else None
 
 
 def mod_compare(key: bytes, revision: int) -> etcd.Compare:

@@ -12,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.conversion import Converter
-from controlplane.api.stored.listing import Page, list_page, token_from
-from controlplane.api.stored.objects import kv_errors, read_keys, read_listed
+from controlplane.api.stored.listing import Page, read_page, token_from
+from controlplane.api.stored.objects import kv_errors, read_keys
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.postings import Postings
 from controlplane.api.stored.selectors import (
@@ -27,10 +28,12 @@ from controlplane.api.stored.selectors import (
     Predicate,
     field_readers,
     label_terms,
+    may_select,
     parse_selectors,
     required_value,
     requirements_of,
 )
+from controlplane.api.stored.unreadable import UnreadableValue, read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
@@ -65,7 +68,16 @@ class SelectorIndexes:
         self._indexes: dict[str, _Index] = {}
 
     async def page(self, kind: Kind, request: ListRequest) -> Page:
-        """Return a page of a list, and raise errors, as ``list_page`` does."""
+        """Return a page of a list, and raise errors, as ``read_page`` does. An unreadable value belongs to the list
+        unless the field selector excludes its name or namespace."""
+        page = await self._page(kind, request)
+        if not page.unreadable:
+            return page
+        return replace(
+            page, unreadable=[one for one in page.unreadable if may_select(request.field_selector, kind, one.key)]
+        )
+
+    async def _page(self, kind: Kind, request: ListRequest) -> Page:
         matches = parse_selectors(kind, request.label_selector, request.field_selector)
         # A conversion webhook may change labels and fields, and later pages show an older revision than the index.
         if matches is not None and kind.conversion is None and not request.continue_token and request.limit >= 0:
@@ -73,7 +85,7 @@ class SelectorIndexes:
             if (page := await index.page(request, matches)) is not None:
                 return page
             matches = index.counting(matches)
-        return await list_page(
+        return await read_page(
             self._kv,
             kind,
             request.namespace,
@@ -108,6 +120,8 @@ class _Index:
         #: 0 while there is no index.
         self._revision = 0
         self._postings = Postings()
+        #: The keys of the values that cannot be read. Every selector may match them.
+        self._unreadable: set[bytes] = set()
         #: The indexed fields: those that lists have named. :data:`LABELS` stands for all labels.
         self._paths: set[str] = set()
         #: The objects that lists have examined in vain since the index was built.
@@ -145,13 +159,12 @@ class _Index:
                 if 2 * len(selected) > max(_OBJECTS_MIN, len(self._postings)):  # a range is read faster than its keys
                     return None
                 prefix = storage.prefix_of(self.kind, request.namespace if self.kind.namespaced else "")
-                keys = sorted(key for key in selected if key.startswith(prefix))
+                keys = sorted(key for key in (*selected, *self._unreadable) if key.startswith(prefix))
             token = token_from(revision, keys[request.limit]) if 0 < request.limit < len(keys) else ""
-            items = await self._read(keys[: request.limit or None], revision, matches)
+            return await self._read(keys[: request.limit or None], revision, matches, token)
         except ExpiredError:  # a compaction or a restore came in between
             self._revision = 0
             return None
-        return Page(self.kind, items, revision, token, 0)
 
     @property
     def _is_worth_building(self) -> bool:
@@ -165,10 +178,12 @@ class _Index:
         if not (is_urgent or self._is_worth_building):
             return False
         self._revision, self._postings = 0, Postings()
+        self._unreadable = set()
         self._paths |= paths
         token, turns = token_from(newest, b""), CooperativeLoop(self._clock)
         while token:
-            page = await list_page(self._kv, self.kind, "", limit=_OBJECTS_PER_READ, continue_token=token)
+            page = await read_page(self._kv, self.kind, "", limit=_OBJECTS_PER_READ, continue_token=token)
+            self._unreadable.update(one.key for one in page.unreadable)
             for item in page.items:
                 await turns.give()
                 self._add(item)
@@ -202,10 +217,17 @@ class _Index:
         return self._revision >= newest
 
     def _apply(self, event: Event) -> None:
-        if self._places.hold(event.kv.key):
-            self._postings.discard(event.kv.key)
-            if event.type != Event.DELETE and (item := read_listed(self.kind, event.kv)) is not None:
-                self._add(item)
+        if not self._places.hold(event.kv.key):
+            return
+        self._postings.discard(event.kv.key)
+        self._unreadable.discard(event.kv.key)
+        if event.type == Event.DELETE:
+            return
+        item = read_listed(self.kind, event.kv)
+        if isinstance(item, UnreadableValue):
+            self._unreadable.add(item.key)
+        else:
+            self._add(item)
 
     def _add(self, item: Stored) -> None:
         obj = item.message()
@@ -213,12 +235,15 @@ class _Index:
         key = storage.storage_key(self.kind, obj.metadata.namespace, obj.metadata.name)
         self._postings.add(key, [*terms, *label_terms(obj)] if LABELS in self._paths else terms)
 
-    async def _read(self, keys: list[bytes], revision: int, matches: Predicate) -> list[Stored]:
+    async def _read(self, keys: list[bytes], revision: int, matches: Predicate, token: str) -> Page:
         items: list[Stored] = []
+        unreadable: list[UnreadableValue] = []
         turns = CooperativeLoop(self._clock)
         async for found in read_keys(self._kv, keys, revision=revision, serializable=revision <= self._kv.revision):
             await turns.give()
             item = await call_cooperatively(len(found.value), read_listed, self.kind, found)
-            if item is not None and matches(item.message()):
+            if isinstance(item, UnreadableValue):
+                unreadable.append(item)
+            elif matches(item.message()):
                 items.append(item)
-        return items
+        return Page(self.kind, items, revision, token, 0, unreadable)

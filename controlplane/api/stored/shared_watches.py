@@ -125,7 +125,7 @@ class _SharedWatch:
             if len(events) > 1:
                 await turns.give()
             change = await call_cooperatively(len(event.kv.value), ObjectChange, self._places.kind, event)
-            terms: list[Term | None] = [None]
+            terms: list[Term | None] = list(self.readers) if change.is_obscure else [None]
             for state in (change.now, change.before) if self._fields or self._has_labels else ():
                 terms += terms_of(state.message(), self._fields, with_labels=self._has_labels) if state else ()
             for term in dict.fromkeys(terms):

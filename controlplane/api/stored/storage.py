@@ -311,8 +311,8 @@ def _unreadable(kind: Kind, key: bytes, why: str) -> UnreadableError:
         shown = ascii(shown)[1:-1]
     return UnreadableError(
         Code.INTERNAL,
-        f"the value stored at {shown} is not a valid {kind.kind}: {why}; to remove it, delete the object by its "
-        "name, or the key with `etcdctl del`",
+        f"the value stored at {shown} is not a valid {kind.kind}: {why}; if it is lost for good, delete the object by "
+        "its name, or the key with `etcdctl del`",
         reason="StoreReadError",
     )
 
@@ -331,13 +331,18 @@ def object_bytes(kind: Kind, raw: bytes, revision: int) -> bytes:
     return b"".join((_tag(kind.field_number), varint(len(head) + len(raw) - start), head, raw[start:]))
 
 
-def list_response_bytes(items: list[bytes], revision: int, continue_token: str = "", remaining: int = 0) -> bytes:
+def list_response_bytes(
+    items: list[bytes], revision: int, continue_token: str = "", remaining: int = 0, incomplete: str = ""
+) -> bytes:
     """A ``ListResponse`` of encoded ``Object`` messages."""
     parts: list[bytes] = []
     for item in items:
         parts += (b"\x0a", varint(len(item)), item)
     tail = api_pb2.ListResponse(
-        resource_version=str(revision), continue_token=continue_token, remaining_item_count=remaining
+        resource_version=str(revision),
+        continue_token=continue_token,
+        remaining_item_count=remaining,
+        incomplete=incomplete,
     )
     return b"".join((*parts, tail.SerializeToString()))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
 from typing import Final
 
 from controlplane.api.registry import Kind
@@ -14,8 +15,9 @@ from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selector_index import SelectorIndexes
-from controlplane.api.stored.selectors import Predicate, Term, parse_selectors, required_term
+from controlplane.api.stored.selectors import Predicate, Term, may_select, parse_selectors, required_term
 from controlplane.api.stored.shared_watches import SharedWatches
+from controlplane.api.stored.unreadable import is_omissible
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
@@ -47,6 +49,28 @@ def parse_resource_version(text: str) -> int:
     return int(text)
 
 
+@dataclass(frozen=True, slots=True)
+class _Selection:
+    """The objects that one watch reports. ``may_omit`` is true for the control plane and agents; see ``unreadable``."""
+
+    kind: Kind
+    field_selector: str
+    matches: Predicate | None
+    may_omit: bool
+
+    def obscure_event(self, change: ObjectChange) -> ObjectEvent | None:
+        """The event for a change with an unknown state.
+
+        Raises:
+            ExpiredError: the new value cannot be read. The client lists again, and so learns whether that is still so.
+        """
+        if not may_select(self.field_selector, self.kind, change.key):
+            return None
+        if (value := change.unreadable) is not None and not (self.may_omit and is_omissible(self.kind, value)):
+            raise ExpiredError(Code.OUT_OF_RANGE, f"{value.place} cannot be read: list again", reason="Expired")
+        return change.event(self.matches)
+
+
 class Watches:
     """Opens the watches of one replica. Watches of the same objects share a watch of the store where they can."""
 
@@ -59,34 +83,37 @@ class Watches:
 
     @asynccontextmanager
     async def open(
-        self, kind: Kind, request: WatchRequest, listed: Callable[[Page], None] | None = None
+        self, kind: Kind, request: WatchRequest, listed: Callable[[Page], None] | None = None, *, may_omit: bool = True
     ) -> AsyncIterator[AsyncIterator[list[ObjectEvent]]]:
         """Watch the changes after the request's resource version. If it is empty or "0", the watch starts with the
         existing objects as ADDED events and a bookmark. ``listed`` gets these objects first.
 
         The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
+        Without ``may_omit``, it fails at every unreadable value.
         """
         term = required_term(request.label_selector, request.field_selector)
         matches = parse_selectors(kind, request.label_selector, request.field_selector)
         since = parse_resource_version(request.resource_version)
         await CooperativeLoop(self._clock).give()  # after a restart, thousands of clients open their watches at once
-        async with aclosing(self._events(kind, request, matches, term, since, listed)) as events:
+        selection = _Selection(kind, request.field_selector, matches, may_omit)
+        async with aclosing(self._events(request, selection, term, since, listed)) as events:
             yield events
 
     async def _events(
         self,
-        kind: Kind,
         request: WatchRequest,
-        matches: Predicate | None,
+        selection: _Selection,
         term: Term | None,
         since: int,
         listed: Callable[[Page], None] | None,
     ) -> AsyncGenerator[list[ObjectEvent], None]:
         kv, bookmarks, turns = self._kv, request.bookmarks, CooperativeLoop(self._clock)
+        kind, matches, obscure_event = selection.kind, selection.matches, selection.obscure_event
         if not since:
             labels, fields = request.label_selector, request.field_selector
             existing = ListRequest(namespace=request.namespace, label_selector=labels, field_selector=fields)
             page = await self._indexes.page(kind, existing)
+            page.check(may_omit=selection.may_omit)
             if listed is not None:
                 listed(page)
             since, unsent = page.revision, deque(page.items)
@@ -110,7 +137,11 @@ class Watches:
                     async for response in responses:
                         if isinstance(response, list):
                             since = response[-1].revision
-                            batch = [seen for change in response if (seen := change.event(matches))]
+                            batch = [
+                                seen
+                                for change in response
+                                if (seen := obscure_event(change) if change.is_obscure else change.event(matches))
+                            ]
                             was_partial, is_partial = is_partial, isinstance(response, PartialBatch)
                             if batch or was_partial:
                                 yield PartialBatch(batch) if is_partial else batch
@@ -131,7 +162,7 @@ class Watches:
                                 event, size_bytes = await _converted(kind, event, matches, self._converter), BATCH_BYTES
                             change = await call_cooperatively(len(event.kv.value), ObjectChange, kind, event)
                             size_bytes += change.size_bytes
-                            if seen := change.event(matches):
+                            if seen := obscure_event(change) if change.is_obscure else change.event(matches):
                                 batch.append(seen)
                         if batch or is_partial:
                             is_partial = False

@@ -57,7 +57,7 @@ class DefaultServiceAccounts(Controller):
         if key:
             names &= {key}
         elif names:
-            there = (await self.env.client.list(_ACCOUNTS.as_type)).items
+            there = (await self.env.client.list(_ACCOUNTS.as_type, may_omit=True)).items
             names -= {one.metadata.namespace for one in there if one.metadata.name == _DEFAULT}
         for namespace in sorted(names):
             account = Unstructured(api_version="v1", kind="ServiceAccount")

@@ -4,6 +4,8 @@ namespace.
 It lists the content of a namespace through the API, not in caches. It removes the finalizer only after a linearizable
 list of every kind was empty while the namespace was terminating. From then on the API refuses new objects in that
 namespace. Until then, the conditions of the namespace name the remaining objects and their finalizers.
+
+An object that cannot be read keeps the namespace until a user deletes it, because its finalizers are unknown.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ class NamespaceController(Controller):
         try:
             # Delete pods first, because they may need the other objects until they have stopped.
             await self._empty(info_of(Pod), key, content)
-            if not content.objects:
+            if not (content.objects or content.failure):
                 for row in self.env.kinds.all():
                     if row.namespaced:
                         await self._empty(row, key, content)
@@ -70,7 +72,7 @@ class NamespaceController(Controller):
             await self._report(namespace, content)
             raise  # retried with back-off
         namespace = await self._report(namespace, content)
-        if content.objects:
+        if content.objects or content.failure:
             return self._recheck_s(namespace)
         await self._remove_finalizer(namespace)
         return None
@@ -90,7 +92,8 @@ class NamespaceController(Controller):
         """Delete every object of a kind, and count the objects that were found in ``content``."""
         token = ""
         while True:
-            page = await self.env.client.list(row.as_type, namespace=namespace, limit=_PAGE, token=token)
+            page = await self.env.client.list(row.as_type, namespace=namespace, limit=_PAGE, token=token, may_omit=True)
+            content.failure = content.failure or page.incomplete
             for obj in page.items:
                 content.objects[row.qualified] += 1
                 content.finalizers.update(obj.metadata.finalizers)

@@ -22,7 +22,7 @@ class RemainingContent:
     Attributes:
         objects: the number of objects of each resource.
         finalizers: the number of objects with each finalizer.
-        failure: the error that ended the attempt, if any.
+        failure: the error that ended the attempt, or the objects that cannot be read.
     """
 
     objects: Counter[str] = field(default_factory=Counter)

@@ -140,7 +140,7 @@ class NodeLifecycle(Controller):
     async def _begin(self) -> None:
         """Find out whether the cluster was restored from a snapshot since nodes last sent heartbeats, and whether
         agents may lack the new addresses."""
-        revision = int((await self.env.client.list(Node, limit=1)).resource_version)
+        revision = int((await self.env.client.list(Node, limit=1, may_omit=True)).resource_version)
         # If the cluster was restored in place while this replica led it, the replicas have kept their addresses.
         self._moved = not 0 < self._revision <= revision - self._config.restore_revisions
         self._revision = revision

@@ -380,12 +380,17 @@ class ListResponse(_message.Message):
     RESOURCE_VERSION_FIELD_NUMBER: _builtins.int
     CONTINUE_TOKEN_FIELD_NUMBER: _builtins.int
     REMAINING_ITEM_COUNT_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     resource_version: _builtins.str
     """The revision of the list. A watch from this revision misses no change."""
     continue_token: _builtins.str
     """Requests the next page. Empty: this is the last page."""
     remaining_item_count: _builtins.int
     """The number of objects on later pages. 0: none, or unknown."""
+    incomplete: _builtins.str
+    """Names the stored values that this page omits because they cannot be read. Only the control plane and the agents get
+    such a page. For all other callers, the list fails with INTERNAL and the reason StoreReadError.
+    """
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Object]: ...
     def __init__(
@@ -395,10 +400,11 @@ class ListResponse(_message.Message):
         resource_version: _builtins.str = ...,
         continue_token: _builtins.str = ...,
         remaining_item_count: _builtins.int = ...,
+        incomplete: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_token", b"continue_token", "items", b"items", "remaining_item_count", b"remaining_item_count", "resource_version", b"resource_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_token", b"continue_token", "incomplete", b"incomplete", "items", b"items", "remaining_item_count", b"remaining_item_count", "resource_version", b"resource_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

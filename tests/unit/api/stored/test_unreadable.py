@@ -1,5 +1,5 @@
-"""A stored value that is not a valid object affects only itself: lists, watches, caches, sessions and writes keep
-working."""
+"""A stored value that is not a valid object does not stop the control plane: its lists, watches, caches, sessions and
+writes keep working. ``tests/unit/rest/test_unreadable.py`` shows what clients get."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from controlplane.api.metrics import DECODE_ERRORS
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored import storage
-from controlplane.api.stored.objects import _log_unreadable
+from controlplane.api.stored.unreadable import _log_unreadable
 from controlplane.kube.errors import ConflictError, InvalidError, NotFoundError, UnreadableError
 from controlplane.kube.users import Attributes
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -83,7 +83,9 @@ async def test_a_watch_treats_an_unreadable_value_as_absent(cluster: Cluster, va
     await cluster.put_raw(ODD, storage.encode(MAPS, config_map("odd"))[0])
     await cluster.delete("configmaps", "odd")
     async with watch(cluster, resource_version=start, label_selector=selector) as events:
-        assert await events.take(4) == ["ADDED odd", "DELETED odd", "ADDED odd", "DELETED odd"]
+        assert await events.take(6) == [
+            f"{seen} odd" for seen in ("DELETED", "DELETED", "ADDED", "DELETED", "MODIFIED", "DELETED")
+        ]
 
 
 async def test_get_reports_an_unreadable_value_and_delete_removes_it(cluster: Cluster) -> None:
