@@ -64,9 +64,10 @@ class _Record:
         if value == ALLOWS_UNREADABLE:
             return cls(allows_unreadable=True)
         try:
-            said = json.loads(value or "{}")
-            return cls(**{name: tuple(map(str, said[name])) for name in ("keys", "resources", "lost") if name in said})
-        except (ValueError, TypeError):
+            said = json.loads(value)
+            keys, resources, lost = (tuple(map(str, said[name])) for name in ("keys", "resources", "lost"))
+            return cls(keys, resources, lost)
+        except (ValueError, TypeError, KeyError):
             log.warning("event=encryption_record_damaged key=%s", _RECORD_KEY.decode())
             return cls()
 
@@ -155,7 +156,7 @@ class KeyCheck:
 
     async def _record(self, *, serializable: bool = False) -> _Record:
         found = (await self._kv.range(etcd.RangeRequest(key=_RECORD_KEY, serializable=serializable))).kvs
-        return _Record.read(found[0].value if found else b"")
+        return _Record.read(found[0].value) if found else _Record()
 
     async def _closed_values(self) -> dict[str, list[bytes]]:
         """Try a few values of each resource and key name. Return the store's keys of those that cannot be read."""

@@ -8,7 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_installation import ONE_REPLICA, cluster_up, create
+from tests.e2e.support import Qd, cluster_up
+
+
+def create_secret(qd: Qd) -> None:
+    (qd.folder / "secret.json").write_text('{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "mine"}}')
+    qd.ok("apply", "-f", "secret.json")
 
 
 @pytest.mark.long
@@ -26,9 +31,9 @@ def test_a_replica_needs_its_keys_until_the_owner_gives_them_up(tmp_path: Path) 
         started = qd.run("local", "up")
         return started.stderr if started.returncode else ""
 
-    with cluster_up(tmp_path, *ONE_REPLICA, "--nodes", "0") as qd:
+    with cluster_up(tmp_path, "--replicas", "1", "--port-base", "26700", "--nodes", "0") as qd:
         assert not start(b"a")
-        create(qd, "Secret", "mine")
+        create_secret(qd)
         qd.ok("snapshot", "save", "old")
         assert "aesgcm:key" in start()
         assert "aesgcm:key" in start(b"b")
@@ -41,7 +46,7 @@ def test_a_replica_needs_its_keys_until_the_owner_gives_them_up(tmp_path: Path) 
         qd.ok("snapshot", "restore", "old", "--yes", "--allow-unreadable")
         assert not start(b"b")
         qd.ok("delete", "secret", "mine")
-        create(qd, "Secret", "mine")
+        create_secret(qd)
         qd.ok("snapshot", "save", "new")
         assert "aesgcm:key" in start(b"c")
         qd.ok("local", "restore", "new", "--yes", "--allow-unreadable")

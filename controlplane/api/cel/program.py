@@ -216,7 +216,7 @@ def _plain_ways(functions: list[Function], given: tuple[Type, ...]) -> list[Func
 _FAULTY: Final = _Part(DYN, _never)
 _LITERALS: Final = {"bool": BOOL, "bytes": BYTES, "double": DOUBLE, "int": INT, "null_type": NULL, "string": STRING}
 #: Literal arguments of these functions are checked at compile time.
-_CHECKED_TEXTS: Final = {"duration": duration, "timestamp": timestamp}
+_CHECKED_TEXTS: Final[Mapping[str, Callable[[str], object]]] = {"duration": duration, "timestamp": timestamp}
 
 
 class _Checker(TypeBindings):
