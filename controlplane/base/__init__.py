@@ -13,7 +13,8 @@ the times of all failure detectors.
 - Metrics: ``exposition``, ``plain_metrics``.
 - Certificates: ``pki``, ``identity``, ``revocations``, ``key_loading``; two machines with one name: ``duplicates``.
 - The cluster of an agent's state directory: ``lineage``.
-- Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.
+- Data: ``encoding``, ``compression``, ``text``, ``times``, ``markup``, ``regex``, ``yaml_limits``,
+  ``byte_limited_cache``.
 - Files and other programs: ``directories``, ``private_files``, ``atomic_files``, ``preallocation``, ``programs``,
   ``whole_writes``, ``tether``, ``restic``.
 - Users without root: ``user_namespaces``, ``subordinate_ids``.

@@ -129,13 +129,15 @@ class RestoreChoices:
         # These imports load the whole API, and a restore without a present state does not need them.
         from controlplane.recovery.carry_over import carry_over
         from controlplane.recovery.installation_report import describe_differences
-        from controlplane.recovery.readability import read_encryption
+        from controlplane.recovery.readability import allowing_unreadable, read_encryption
 
         encryption = read_encryption(self.encryption_config)
         kept = carry_over(
             present, saved, encryption,
             with_settings=self.with_settings, with_backups=self.location is not None, has_machines=has_machines,
         )  # fmt: skip
+        if self.allow_unreadable:
+            kept = allowing_unreadable(kept)
         return kept, describe_differences(present, saved, kept, encryption, "present" if has_machines else "newest")
 
     def undo_options(self) -> list[str]:

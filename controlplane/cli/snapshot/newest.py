@@ -16,7 +16,7 @@ from controlplane.recovery.carry_over import for_new_cluster
 from controlplane.recovery.installation import Installation
 from controlplane.recovery.installation_objects import InstallationObjects
 from controlplane.recovery.point_in_time import materialize
-from controlplane.recovery.readability import read_encryption
+from controlplane.recovery.readability import allowing_unreadable, read_encryption
 from controlplane.recovery.restore import RestoreChoices
 from controlplane.store.key_classes import ADDRESSES, API_ADDRESS
 from controlplane.store.snapshot import load
@@ -62,6 +62,8 @@ def settle_installation(
     kept, differences = Installation.of(state).without(API_ADDRESS, ADDRESSES), list[str]()
     if newest is not None:
         kept, differences = choices.decide(newest.without(API_ADDRESS, ADDRESSES), kept, has_machines=False)
+    elif choices.allow_unreadable:
+        kept = allowing_unreadable(kept)
     encryption = read_encryption(choices.encryption_config)
     settings = InstallationObjects(kept.keys, encryption).shown_backup_settings()
     if named is None and settings is not None and settings.enabled:
