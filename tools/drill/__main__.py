@@ -1,9 +1,9 @@
 """`make dr-drill`: cause disasters on purpose, recover from them, and print a verdict. The recovery is compared with
 that of a real etcd on the same data.
 
-This takes 22 minutes; BUCKET_MINUTES=60 extends the drill with a slow bucket to an hour.
- Ctrl-C stops all started processes. The exit code is 1 if a drill failed. It is 4 if all
-drills passed, but a program is missing, so that a drill or the comparison was left out.
+This takes 22 minutes; BUCKET_MINUTES=60 extends the drill with a slow bucket to an hour. Ctrl-C stops all started
+processes. The exit code is 1 if a drill failed. It is 4 if all drills passed, but a program is missing, so that a drill
+or the comparison was left out.
 """
 
 from __future__ import annotations
