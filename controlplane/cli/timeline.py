@@ -42,7 +42,9 @@ async def read_timeline(settings: CliSettings, since_s: float = SHOWN_S) -> tupl
     """Merge the copies of the replicas that answer. If none does, read this machine's files. Return the entries, and
     the replicas that did not answer. Raises ApiError."""
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
-    replicas, _ = await ask_replicas(endpoints, credentials)
+    replicas, members = await ask_replicas(endpoints, credentials)
+    if members:  # the saved addresses of a machine may include replicas that were removed
+        replicas = {endpoint: one for endpoint, one in replicas.items() if one.status or endpoint in members}
     merged, errors = await read_copies(replicas, credentials)
     if len(errors) == len(replicas):
         refusals = [error for error in errors.values() if not isinstance(error, UnavailableError)]
