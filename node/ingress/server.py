@@ -23,7 +23,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.http_forwarding import READ_BYTES
+from controlplane.base.http_forwarding import READ_BYTES, wants_upgrade
 from controlplane.base.listener import Listener
 from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
@@ -263,10 +263,13 @@ async def _answer_whole(server: IngressServer, request: web.BaseRequest) -> web.
     """Answer a request. If the connection closes then, first wait until the client has the answer. The client may still
     send, and data that arrives at a closed socket resets the connection."""
     response = await server.answer(request)
-    if isinstance(response, SentResponse) and not response.keep_alive and (transport := request.transport) is not None:
-        with suppress(OSError):  # the client has left, or has stopped reading
-            if transport.can_write_eof() and not transport.is_closing():
-                transport.write_eof()
+    transport = request.transport
+    if not isinstance(response, SentResponse) or response.keep_alive or transport is None or transport.is_closing():
+        return response
+    with suppress(OSError):  # the client has left, or has stopped reading
+        if transport.can_write_eof():
+            transport.write_eof()
+        if transport.can_write_eof() or wants_upgrade(request):  # otherwise TLS waits for the client's close_notify
             await wait_until_sent(transport, IDLE_S)
     return response
 
