@@ -26,7 +26,6 @@ from controlplane.diagnosis.maintenance import LOCK_TTL_S, MaintenanceKind
 from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.machine.admin import ClusterAdmin
-from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.maintenance_lock import MaintenanceError, MaintenanceLock
 from controlplane.machine.programs import build_at, command_of, is_installed_build, is_serving, try_programs
 from controlplane.machine.running import AGENT, COMMAND, MAKE_ROOM, REPLICA, processes_of
@@ -273,9 +272,6 @@ class _Run:
 
     async def _save_snapshot(self) -> None:
         path = self.folder / f"before-upgrade-of-{self.before}.qdsnap"
-        if etcd_of(self.folder) is not None:
-            self.caller.say("  left out, because etcd has the state: use `etcdctl snapshot save`")
-            return
         revision, size = await download_snapshot(self.admin.endpoints, self.admin.tls, path)
         self.caller.say(f"  revision {revision}, {size} bytes: {path}")
 

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -21,6 +22,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.process import version
 from controlplane.base.releases import PREVIOUS
+from controlplane.cli.store_options import access_of
 from controlplane.diagnosis.maintenance import LOCK_KEY
 from controlplane.machine import programs, upgrade_steps
 from controlplane.machine.maintenance_lock import MaintenanceError
@@ -31,6 +33,7 @@ from controlplane.machine.upgrade import MachineState, UpgradeStep
 from controlplane.machine.upgrade_steps import UpgradeCaller, _agent_alone, _Begun, _Run
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.rest.discovery import release as kubernetes_release
+from controlplane.server.moving.saved import save_access
 from tests.e2e.support import wait_until
 from tests.fakes.api import FakeApi
 from tests.unit.cli.commands import qd
@@ -119,6 +122,17 @@ def test_of_the_snapshots_saved_before_upgrades_the_two_newest_stay(tmp_path: Pa
     (tmp_path / "mine.qdsnap").touch()
     asyncio.run(Run(tmp_path, VirtualClock()).replica_and_agent(dry_run=False))
     assert {path.name for path in tmp_path.glob("*.qdsnap")} == {*names[1:], "mine.qdsnap"}
+
+
+async def test_a_cluster_on_etcd_gets_a_snapshot_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the command only advised to save one, at a moment when it went on without it."""
+    (tmp_path / "replica").mkdir()
+    save_access(tmp_path / "replica", access_of({"store": "etcd://127.0.0.1:1"}))
+    monkeypatch.setattr(upgrade_steps, "download_snapshot", download := AsyncMock(return_value=(7, 100)))
+    run = Run(tmp_path, VirtualClock())
+    monkeypatch.setattr(run.admin, "endpoints", ["127.0.0.1:2"], raising=False)
+    await _Run._save_snapshot(run)
+    assert download.await_args.args[-1].match("before-upgrade-of-*.qdsnap")
 
 
 async def test_a_dry_run_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
