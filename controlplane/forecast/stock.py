@@ -14,6 +14,7 @@ from controlplane.forecast.objects import ClusterObjects
 from controlplane.kube.objects import node_is_ready, pod_is_finished, pod_is_ready
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.volume_groups import claim_keys
+from controlplane.kube.volumes import nodes_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import CSINode
 
@@ -127,13 +128,8 @@ def add_volume_rules(
     """Write two rules of kube-scheduler into the objects. The zone labels of a volume become its node affinity, and
     the number of volumes that a driver can attach to a node becomes a resource."""
     for volume in storage.volumes.values():
-        zones = volume.metadata.labels.get(f"{_STABLE}zone") or volume.metadata.labels.get(f"{_BETA}zone")
-        if zones and not volume.spec.nodeAffinity.HasField("required"):
-            terms = volume.spec.nodeAffinity.required.nodeSelectorTerms
-            unzoned = terms.add()
-            for key in (f"{_STABLE}zone", f"{_BETA}zone"):
-                unzoned.matchExpressions.add(key=key, operator="DoesNotExist")
-                terms.add().matchExpressions.add(key=key, operator="In", values=zones.split("__"))
+        if not volume.spec.nodeAffinity.HasField("required") and (zones := nodes_of(volume)) is not None:
+            volume.spec.nodeAffinity.required.CopyFrom(zones)
     counts = {(one.metadata.name, d.name): d.allocatable.count for one in limits for d in one.spec.drivers}
     limited = {driver for (_, driver), count in counts.items() if count}
     for name, node in nodes.items():

@@ -10,6 +10,7 @@ from controlplane.kube.node_selection import matches_node
 from controlplane.kube.quantity import QuantityError, to_nano
 from controlplane.pb.k8s.core_v1_pb2 import (
     Node,
+    NodeSelector,
     PersistentVolume,
     PersistentVolumeClaim,
     PersistentVolumeClaimSpec,
@@ -45,6 +46,7 @@ __all__ = [
     "is_free",
     "names_class",
     "newest_marked",
+    "nodes_of",
     "requested",
     "smallest",
     "storage_in",
@@ -67,6 +69,7 @@ DEFAULT_CLASS_MARKS: Final = (
 )
 #: The annotation that named the StorageClass of a claim or volume before the field did.
 CLASS_ANNOTATION: Final = "volume.beta.kubernetes.io/storage-class"
+_ZONE_LABELS: Final = ("topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone")
 
 
 def claim_name(pod: Pod, volume: Volume) -> str:
@@ -151,9 +154,25 @@ BOUND_BY_US: Final = "pv.kubernetes.io/bound-by-controller"
 
 
 def volume_allows(volume: PersistentVolume, node: Node) -> bool:
-    """Whether the node affinity of the volume allows this node."""
-    affinity = volume.spec.nodeAffinity
-    return not affinity.HasField("required") or matches_node(affinity.required, node)
+    """Whether the node affinity of the volume, or else its zone label, allows this node."""
+    nodes = nodes_of(volume)
+    return nodes is None or matches_node(nodes, node)
+
+
+def nodes_of(volume: PersistentVolume) -> NodeSelector | None:
+    """Return the nodes that can use a volume, or None for all nodes. A volume without a node affinity may name its
+    zones in a label. As in Kubernetes, a node without a zone can use it too."""
+    if volume.spec.nodeAffinity.HasField("required"):
+        return volume.spec.nodeAffinity.required
+    zones = next(filter(None, map(volume.metadata.labels.get, _ZONE_LABELS)), "")
+    if not zones:
+        return None
+    nodes = NodeSelector()
+    without_zone = nodes.nodeSelectorTerms.add()
+    for key in _ZONE_LABELS:
+        without_zone.matchExpressions.add(key=key, operator="DoesNotExist")
+        nodes.nodeSelectorTerms.add().matchExpressions.add(key=key, operator="In", values=zones.split("__"))
+    return nodes
 
 
 def topology_allows(storage_class: StorageClass, node: Node) -> bool:

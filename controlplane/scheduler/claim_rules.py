@@ -18,6 +18,7 @@ from controlplane.kube.volumes import (
     claims_of,
     class_of,
     is_bound,
+    nodes_of,
 )
 from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
@@ -173,8 +174,8 @@ def _named(names: Iterable[str]) -> NodeSelectorTerm:
 
 
 def _of_volume(volume: PersistentVolume) -> Terms | None:
-    affinity = volume.spec.nodeAffinity
-    return list(affinity.required.nodeSelectorTerms) if affinity.HasField("required") else None
+    nodes = nodes_of(volume)
+    return None if nodes is None else list(nodes.nodeSelectorTerms)
 
 
 def _any_of(terms: Iterable[NodeSelectorTerm]) -> Terms:
