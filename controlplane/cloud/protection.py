@@ -50,7 +50,7 @@ def protected_nodes(
             found[name] = "its machine runs a replica of the control plane"
         elif label := next((one for one in _CONTROL_PLANE_LABELS if one in node.metadata.labels), ""):
             found[name] = f"it has the label {label}"
-        elif node.metadata.annotations.get(f"{PREFIX}scale-down-disabled") == "true":
+        elif name not in found and node.metadata.annotations.get(f"{PREFIX}scale-down-disabled") == "true":
             found[name] = f"it has the annotation {PREFIX}scale-down-disabled"
     return found
 

@@ -1,7 +1,8 @@
 """The controller for PersistentVolumeClaims and PersistentVolumes. ``volumes_decide`` makes the decisions.
 
 It binds claims to volumes, asks the agents of the nodes to create and remove volumes, and protects claims and volumes
-that are in use. Its keys are ``claims|namespace/name`` and ``volumes|name``.
+that are in use. It also keeps cluster-autoscaler from removing a node with volumes. Its keys are
+``claims|namespace/name``, ``volumes|name`` and ``nodes|name``.
 
 The data of a volume is deleted together with its object. A stale cache must never cause that. So before the controller
 treats a claim as gone, or reclaims a volume, it asks the API.
@@ -23,6 +24,7 @@ from controlplane.controllers.storage.volumes_decide import (
     Provision,
     Reselect,
     Wait,
+    autoscaler_annotations,
     decide_claim,
     has_outgrown,
     new_volume,
@@ -61,6 +63,7 @@ log = logging.getLogger("quarterdeck.volumes")
 
 _CLAIMS: Final = "claims"
 _VOLUMES: Final = "volumes"
+_NODES: Final = "nodes"
 #: Index: claim → pods that use it and have a node.
 _BY_CLAIM: Final = "claim"
 #: Index: claim → pods that need it and have no node yet.
@@ -112,6 +115,7 @@ class VolumeController(Controller):
         return [
             *(f"{_CLAIMS}|{key}" for key in self._stored.claims),
             *(f"{_VOLUMES}|{name}" for name in self._stored.volumes),
+            *(f"{_NODES}|{node.metadata.name}" for node in self._nodes.list() if node.spec.providerID),
         ]
 
     # -- event handlers ----------------------------------------------------------------------------------------------
@@ -126,6 +130,8 @@ class VolumeController(Controller):
             for directory in _directory(old):
                 if not self._directories[directory]:
                     del self._directories[directory]
+            for node, _ in set(_directory(old)) ^ set(_directory(new)):
+                self.enqueue(f"{_NODES}|{node}")
             self.enqueue(f"{_VOLUMES}|{now.metadata.name}")
             if now.spec.HasField("claimRef"):
                 self.enqueue(f"{_CLAIMS}|{now.spec.claimRef.namespace}/{now.spec.claimRef.name}")
@@ -150,6 +156,8 @@ class VolumeController(Controller):
                 self.enqueue(f"{_CLAIMS}|{key}")
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
+        if new is not None and new.spec.providerID and (old is None or _cloud_facts(old) != _cloud_facts(new)):
+            self.enqueue(f"{_NODES}|{new.metadata.name}")
         if old is not None and new is not None and _takes_pods(old) == _takes_pods(new):
             return
         self._wake_unbound()
@@ -175,9 +183,18 @@ class VolumeController(Controller):
                 await self._settle_claim(claim)
             elif kind == _VOLUMES and (volume := self._stored.volumes.get(name)) is not None:
                 await self._settle_volume(volume)
+            elif kind == _NODES and (node := self._nodes.get(name)) is not None and node.spec.providerID:
+                await self._settle_node(node)
         except NotFoundError:
             log.debug("object was deleted in the meantime key=%s", key)
         return None
+
+    async def _settle_node(self, node: Node) -> None:
+        meta = node.metadata
+        has_volumes = any(name == meta.name for name, _ in self._directories)
+        if changes := autoscaler_annotations(meta.annotations, has_volumes=has_volumes):
+            patch = {"metadata": {"annotations": changes, "resourceVersion": meta.resourceVersion}}
+            await self.env.client.patch(Node, meta.name, patch)
 
     async def _settle_claim(self, claim: PersistentVolumeClaim) -> None:
         meta = claim.metadata
@@ -449,6 +466,10 @@ def _directory(volume: PersistentVolume | None) -> list[tuple[str, str]]:
         return []
     source = volume.spec.persistentVolumeSource.csi
     return [(source.volumeAttributes.get("node", ""), source.volumeHandle)]
+
+
+def _cloud_facts(node: Node) -> tuple[str, dict[str, str]]:
+    return node.spec.providerID, dict(node.metadata.annotations)
 
 
 def _is_resizing(claim: PersistentVolumeClaim) -> bool:

@@ -37,6 +37,7 @@ __all__ = [
     "Provision",
     "Reselect",
     "Wait",
+    "autoscaler_annotations",
     "decide_claim",
     "has_outgrown",
     "new_volume",
@@ -48,6 +49,10 @@ __all__ = [
 _KUBELET_VOLUMES: Final = "/var/lib/quarterdeck-volumes"
 #: Access modes that a directory on one node supports.
 _LOCAL_MODES: Final = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
+#: cluster-autoscaler does not know that a volume is a directory on its node, and removes no node with this annotation.
+_NO_SCALE_DOWN: Final = "cluster-autoscaler.kubernetes.io/scale-down-disabled"
+#: Says that the controller has set that annotation, and not a user.
+_KEPT_FOR_VOLUMES: Final = "quarterdeck.dev/kept-for-volumes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,3 +269,13 @@ def phase_of(volume: PersistentVolume, claim: PersistentVolumeClaim | None) -> s
     if claim is None or (claim.spec.volumeName and claim.spec.volumeName != volume.metadata.name):
         return "Released"
     return "Bound"
+
+
+def autoscaler_annotations(annotations: Mapping[str, str], *, has_volumes: bool) -> dict[str, str | None]:
+    """Return the changes of a node's annotations that keep cluster-autoscaler from deleting its volumes. None removes
+    an annotation. A user's own annotation stays."""
+    if has_volumes and _NO_SCALE_DOWN not in annotations:
+        return {_NO_SCALE_DOWN: "true", _KEPT_FOR_VOLUMES: "true"}
+    if not has_volumes and _KEPT_FOR_VOLUMES in annotations:
+        return {_NO_SCALE_DOWN: None, _KEPT_FOR_VOLUMES: None}
+    return {}

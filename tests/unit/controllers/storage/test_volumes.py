@@ -824,3 +824,38 @@ async def test_a_deleted_attributes_class_stays_while_a_claim_names_it() -> None
         await delete(f, PersistentVolumeClaim, "data")
         await f.pass_time(12)
         assert not (await f.client.list(row)).items
+
+
+KEEP = "cluster-autoscaler.kubernetes.io/scale-down-disabled"
+
+
+@pytest.mark.parametrize("own", [None, "true", "false"])
+async def test_a_cloud_machine_is_kept_from_cluster_autoscaler_while_it_has_a_volume(own: str | None) -> None:
+    """Regression: cluster-autoscaler could remove the only copy of a claim that no pod used at the moment."""
+    async with fleet(nodes=1) as f:
+        change = {"metadata": {"annotations": {KEEP: own}}, "spec": {"providerID": "hcloud://1"}}
+        await f.client.patch(Node, "node-0", change)
+        await put(f, CLAIM)
+        await put(f, pod("a", "data"))
+        await f.live(2)
+        await f.client.delete(Pod, "a", namespace="default")
+        await f.live(2)
+        assert (await f.client.get(Node, "node-0")).metadata.annotations.get(KEEP) == (own or "true")
+        await delete(f, PersistentVolumeClaim, "data")
+        await f.live(2)
+        assert (await f.client.get(Node, "node-0")).metadata.annotations.get(KEEP) == own
+
+
+@pytest.mark.parametrize("zone", ["a", "b"])
+async def test_a_pod_runs_in_the_zone_that_the_label_of_its_volume_names(zone: str) -> None:
+    """Regression: the scheduler ignored the label, so the pod got another zone's directory of that path."""
+    label = "topology.kubernetes.io/zone"
+    async with fleet(nodes=2) as f:
+        for name, its_zone in (("node-0", "a"), ("node-1", "b")):
+            await f.client.patch(Node, name, {"metadata": {"labels": {label: its_zone}}})
+        await put(f, volume() | {"metadata": {"name": "pv", "labels": {label: f"{zone}__c"}}})
+        await put(f, CLAIM, storageClassName="")
+        for number in range(3):
+            await put(f, pod(f"p{number}", "data"))
+        await f.live(3)
+        assert {one.spec.nodeName for one in (await f.pods()).values()} == {"node-0" if zone == "a" else "node-1"}
