@@ -155,7 +155,7 @@ async def _serve(config: AgentConfig) -> None:
     "pod_logs",
     type=click.Path(path_type=Path),
     help="Container logs for collectors, if the agent may write there; /dev/null: none.  [default: /var/log/pods, "
-    "except with --runtime process on loopback]",
+    "or /var/log/quarterdeck/pods beside a kubelet; none with --runtime process on loopback]",
 )
 @click.option(
     "--kubelet-port",

@@ -23,7 +23,8 @@ from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
 
-#: Signs of a kubelet on this machine, which would not start if the agent took its port first.
+#: Signs of a kubelet on this machine. It would not start if the agent took its port first, and it deletes the logs of
+#: pods that it does not know.
 _KUBELET_SETTINGS = ("/etc/kubernetes/kubelet.conf", "/var/lib/rancher/k3s/agent", "/var/lib/rancher/rke2/agent")
 
 PROXY_MODES = ("userspace", "nftables")
@@ -162,9 +163,11 @@ class AgentConfig:
     @property
     def collected_logs(self) -> Path | None:
         """The directory of the logs for collectors. None: the logs are only in ``state_dir``."""
-        if self.pod_logs is None:
-            return None if self._shares_host and self.runtime != "cri" else Path("/var/log/pods")
-        return None if self.pod_logs == Path(os.devnull) else self.pod_logs
+        if self.pod_logs is not None:
+            return None if self.pod_logs == Path(os.devnull) else self.pod_logs
+        if self._shares_host and self.runtime != "cri":
+            return None
+        return Path("/var/log/quarterdeck/pods" if any(map(os.path.exists, _KUBELET_SETTINGS)) else "/var/log/pods")
 
     @property
     def kubelet_listen(self) -> str:

@@ -94,6 +94,12 @@ def test_agents_on_loopback_take_the_kubelets_port_and_folder_only_if_asked(tmp_
     assert (made.collected_logs, made.kubelet_listen) == (logs, listen)
 
 
+def test_logs_are_not_where_a_kubelet_of_the_machine_deletes_them(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("node.config._KUBELET_SETTINGS", (str(tmp_path),))
+    made = AgentConfig("n1", ("127.0.0.1:1",), tmp_path, listen="10.0.0.1:7413")
+    assert made.collected_logs == Path("/var/log/quarterdeck/pods")
+
+
 @pytest.mark.parametrize("seconds", [1.9, 3601, float("nan")])
 def test_the_time_until_a_reset_is_limited(tmp_path: Path, seconds: float) -> None:
     with pytest.raises(ConfigError, match="--reset-connections-after"):
