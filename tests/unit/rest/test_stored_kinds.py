@@ -52,13 +52,14 @@ async def test_it_is_stored_as_json_where_kubernetes_stores_it(site: Site):
     assert "resourceVersion" not in stored["metadata"]
 
 
-async def test_a_value_that_is_no_object_is_not_listed_and_can_be_deleted(site: Site):
+async def test_a_value_that_is_no_object_fails_the_list_and_can_be_deleted(site: Site):
     await site.ask("POST", SECRETS, SECRET)
     await site.cluster.kv.put(PutRequest(key=b"/registry/secrets/default/broken", value=b'{"kind": "Secret"}'))
-    _, listed = await site.ask("GET", SECRETS)
-    assert [one["metadata"]["name"] for one in listed["items"]] == ["token"]
+    assert (await site.ask("GET", SECRETS))[0] == 500
     assert (await site.ask("GET", f"{SECRETS}/broken"))[0] == 500
     assert (await site.ask("DELETE", f"{SECRETS}/broken"))[0] == 200
+    _, listed = await site.ask("GET", SECRETS)
+    assert [one["metadata"]["name"] for one in listed["items"]] == ["token"]
 
 
 async def test_a_table_has_the_columns_that_kubectl_prints(site: Site):
