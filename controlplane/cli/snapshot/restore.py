@@ -238,7 +238,7 @@ def _without_majority(why: str, said: str, settings: CliSettings) -> str:
         )
     return (
         f"nothing was changed: a replica runs, but the cluster does not serve ({why}). A restore into a running "
-        f"cluster needs a majority of its replicas; see `qd status`. If their data is lost, {anew}"
+        f"cluster needs a majority of its replicas; see `qd status`. If all of them have lost their data, {anew}"
     )
 
 

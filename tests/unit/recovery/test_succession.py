@@ -7,8 +7,11 @@ from dataclasses import replace
 import pytest
 
 from controlplane.base.errors import ConfigError
+from controlplane.cli.snapshot.newest import settle_installation
 from controlplane.kube.backups import BackupSettings
+from controlplane.recovery.installation_objects import InstallationObjects
 from controlplane.recovery.place import BackupPlace
+from controlplane.recovery.restore import RestoreChoices
 from controlplane.recovery.succession import location_at, successor_settings
 from tests.unit.recovery.support import Life
 
@@ -51,3 +54,11 @@ async def test_a_copy_does_not_take_the_location_of_a_running_original(tmp_path)
 async def test_a_location_that_was_not_named_gets_no_backups(tmp_path, named):
     with pytest.raises(ConfigError, match="not restored from that location"):
         await successor_settings(RESTORED, named, 0xC2, Original(tmp_path / "place"))
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_new_machine_says_so_if_its_restore_turns_backups_off(tmp_path, monkeypatch, is_named):
+    monkeypatch.setattr(InstallationObjects, "shown_backup_settings", lambda _: RESTORED)
+    snapshot = Life(tmp_path / "unused").snapshot_file(tmp_path / "file")
+    _, lines = settle_installation(snapshot, None, RESTORED if is_named else None, RestoreChoices())
+    assert any("`qd backup enable /old/mount`" in line for line in lines) != is_named
