@@ -278,7 +278,7 @@ class AgentNetwork:
 
         Args:
             leave_pods: the pods keep running, so the rules of the kernel stay.
-            replaced: another agent follows at once.
+            replaced: the Ingress and DNS are left for the next agent.
             keep_policies: pods may still run although ``leave_pods`` is false, because the agent failed.
         """
         # A release from before the pod network would never update our tables, and they would hide its own proxy.

@@ -28,7 +28,7 @@ from controlplane.cli.waiting import POLL_S, Waiter, wait_nodes
 from controlplane.client import GrpcClient
 from controlplane.local import hints, pods, ports
 from controlplane.local.cluster import LocalCluster
-from controlplane.local.losses import begin_empty, refuse_founding
+from controlplane.local.losses import begin_empty, note_complete, refuse_founding
 from controlplane.local.old_processes import refuse_old_processes
 from controlplane.local.processes import ProcessError
 from controlplane.local.spec import ARCHIVE, RELAY, ClusterSpec, plan
@@ -130,6 +130,7 @@ async def bring_up(
         async with GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials()) as client:
             with Waiter(cluster, timeout_s) as waiter:
                 await wait_members(cluster, waiter)
+                note_complete(cluster)
                 await wait_nodes(cluster, client, waiter)
                 await _apply(client, manifests, waiter)
     except asyncio.CancelledError:

@@ -26,7 +26,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.cli.global_options import is_typed
 from controlplane.cli.restore_choices import choice_options
-from controlplane.cli.server_restore import restore_cluster
+from controlplane.cli.server_restore import check_source, restore_cluster
 from controlplane.cli.snapshot.source import Source
 from controlplane.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
 from controlplane.doctor.checkup import warn_about_machine
@@ -76,6 +76,7 @@ from controlplane.machine.unit import (
     is_the_service,
     remove_exemption,
     speaks_to_journal,
+    stop_service,
 )
 from controlplane.server.moving.saved import save_access
 from controlplane.transport.tls import Reloader
@@ -369,8 +370,12 @@ async def server(
         raise ConfigError("--with-settings and --allow-unreadable need --restore")
     if source is None and (to_time or old_cluster or keep_node):
         raise ConfigError("--to-time, --cluster and --keep-node need --restore")
-    if new_cluster and (source is not None or MachineSettings.load(folder) is not None):
-        raise ConfigError(f"--new-cluster needs a folder without a machine, and no --restore; {folder} was not changed")
+    if new_cluster and source is not None:
+        raise ConfigError("give either --new-cluster or --restore")
+    if new_cluster and MachineSettings.load(folder) is not None:
+        raise ConfigError(
+            f"--new-cluster: {folder} has a machine. To give up its cluster, stop it, and move its machine.json away"
+        )
     if installs:
         check_unit(folder)
     log_what_matters()
@@ -379,16 +384,20 @@ async def server(
     origin = hashlib.sha256(json.dumps(asked).encode()).hexdigest()
     is_in_place = False
     if (machine := MachineSettings.load(folder)) is None:
-        check_mounted(folder)
+        if not new_cluster:
+            check_mounted(folder)
     elif source is not None and await asyncio.to_thread(refounding.has_unusable_store, folder, machine):
+        check_source(source, folder, new_authority=new_authority)
         await refounding.refuse_second_cluster(folder, machine)
-        installs |= is_run_by_systemd(folder)
+        if is_run_by_systemd(folder):
+            stop_service()  # it may be between two starts, which all fail
+            installs = True
         stop_command(folder, machine, ends_pods=False)
         is_in_place = True
     elif source is not None:
         _check_restored(folder, machine, origin)
     is_new_access = machine is not None and machine.replica and set(take_store_options(options).values()) != {None}
-    if await update_running(folder, words, installs=installs):
+    if not is_in_place and await update_running(folder, words, installs=installs):
         if is_new_access and changed_access(etcd_of(folder), store) != etcd_of(folder):
             err.print("warning: --store is ignored while the machine runs: stop it first, or use `qd store move`")
         return

@@ -34,10 +34,18 @@ from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.snapshot_file import describe_file
 from controlplane.recovery.succession import location_at
 
-__all__ = ["restore_cluster"]
+__all__ = ["check_source", "restore_cluster"]
 
 _VALID_CERTIFICATES: Final = "its certificates stay valid"
 _NEW_CERTIFICATES: Final = "machines and users need new certificates"
+
+
+def check_source(source: str, folder: Path, *, new_authority: bool) -> None:
+    """Raise ConfigError if a restore cannot begin."""
+    if not is_url(source) and not Path(source).exists():
+        raise ConfigError(f"{source} does not exist: give --restore a folder of backups, a snapshot or a URL")
+    if new_authority and (pki := pki_of(folder)).exists:
+        raise ConfigError(f"{pki.folder} has a CA: move it away, or use another --data-dir")
 
 
 async def restore_cluster(
@@ -62,10 +70,7 @@ async def restore_cluster(
 
     Raises ConfigError, or an error of ``snapshot_file``.
     """
-    if not is_url(source.url) and not Path(source.url).exists():
-        raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
-    if new_authority and (pki := pki_of(folder)).exists:
-        raise ConfigError(f"{pki.folder} has a CA: move it away, or use another --data-dir")
+    check_source(source.url, folder, new_authority=new_authority)
     # These imports are slow.
     from controlplane.cli.snapshot.newest import newest_installation, settle_installation
     from controlplane.machine.restore_steps import returning_bindings
@@ -108,8 +113,7 @@ async def restore_cluster(
             kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, None if in_place and not survivors else survivors, recovery,
-                present,
-                settings.place_id if settings else "",
+                present, settings.place_id if settings else "",
             )  # fmt: skip
             lines += [f"the restore {line}" for line in await returning_bindings(snapshot, None)]
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned, installation=kept)

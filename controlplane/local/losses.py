@@ -17,12 +17,22 @@ from controlplane.base.lineage import agent_trace, release_agent
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["DAMAGE", "DataLoss", "begin_empty", "find_loss", "is_damaged", "is_refused", "refuse_founding"]
+__all__ = [
+    "DAMAGE",
+    "DataLoss",
+    "begin_empty",
+    "find_loss",
+    "is_damaged",
+    "is_refused",
+    "note_complete",
+    "refuse_founding",
+]
 
 #: The last message of a replica whose data is unusable.
 DAMAGE: Final = re.compile(r"replica \S+ stopped: .*(damaged|is missing|/CORRUPT:)")
 #: The last message of a replica that the other members refuse (``raft.member_directory``, ``raft.storage``).
 _REFUSAL: Final = re.compile(r"was removed from the cluster at index|has lived before, as|is superseded:")
+_COMPLETE_FILE: Final = "run/members-complete"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +69,7 @@ def find_loss(cluster: LocalCluster, damaged: Collection[str] = ()) -> DataLoss 
     survivors = {name: folder for name, folder in folders.items() if _has_data(folder) and name not in damaged}
     if not (lost := tuple(name for name in folders if name not in survivors)):
         return None
-    was_recovered = any(any(folder.glob("before-recovery-*")) for folder in survivors.values())
-    if len(survivors) > len(lost) or was_recovered:
+    if len(survivors) > len(lost) or any(_is_alone_since_recovery(cluster, one) for one in survivors.values()):
         if cluster.spec.store:
             return DataLoss(lost, "Replace this member with `etcdctl member remove` and `add`", is_majority=False)
         return DataLoss(lost, f"Run `{hints.start()}`, which adds it as a new member", is_majority=False)
@@ -100,6 +109,18 @@ def begin_empty(cluster: LocalCluster) -> None:
     except OSError as error:
         raise ConfigError(f"cannot set the old data aside: {error}; then run this command again") from error
     cluster.renew_token()
+
+
+def note_complete(cluster: LocalCluster) -> None:
+    """Record that all replicas are members now."""
+    (cluster.root / _COMPLETE_FILE).touch()
+
+
+def _is_alone_since_recovery(cluster: LocalCluster, folder: Path) -> bool:
+    """Whether `qd recover` has made a replica the only member, and the others have not joined again."""
+    mark = cluster.root / _COMPLETE_FILE
+    complete_ns = mark.stat().st_mtime_ns if mark.exists() else 0
+    return any(path.stat().st_mtime_ns > complete_ns for path in folder.glob("before-recovery-*"))
 
 
 def _data_folders(cluster: LocalCluster) -> dict[str, Path]:

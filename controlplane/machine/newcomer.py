@@ -183,15 +183,7 @@ def _request(token: JoinToken, machine: MachineSettings, intent: JoinIntent, wor
     }  # fmt: skip
 
 
-def _check_settings(
-    met: TrustedMachine, machine: MachineSettings, answer: Mapping[str, Any], intent: JoinIntent, host: HostFacts
-) -> None:
-    if machine.non_voting and not answer.get("non_voting"):
-        raise JoinError(f"the release of {met.entrance} has no non-voting replicas: upgrade the cluster first")
-    if intent is JoinIntent.UNMOUNTED and not answer.get("knows_intent"):  # that release would replace the machine
-        raise JoinError(f"this machine is installed, but its data folder is empty. {MOUNT_ADVICE}")
-    if intent in (JoinIntent.RETURN, JoinIntent.REPAIR) and not answer.get("knows_intent"):
-        raise JoinError(f"the release of {met.entrance} cannot tell whether the token is new: add --rejoin")
+def _check_settings(machine: MachineSettings, answer: Mapping[str, Any], host: HostFacts) -> None:
     following = _with_settings(machine, answer["settings"])
     check_machine(following, host)
     if following.cluster_cidr != machine.cluster_cidr:  # a machine that returns has routes to these pods
@@ -202,7 +194,7 @@ async def check_admission(met: TrustedMachine, token: JoinToken, machine: Machin
     """Send only the first request of :func:`join`, which changes nothing and needs no ports. Raises like it."""
     request = _request(token, machine, intent, "unused")
     answer = await _ask(met.entrance, _of_authority(met.authorities), "POST /v1/join", request)
-    _check_settings(met, machine, answer, intent, HostFacts.inspect())
+    _check_settings(machine, answer, HostFacts.inspect())
 
 
 async def join(
@@ -230,7 +222,7 @@ async def join(
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
         answer = await ask(request)
         if "settings" in answer:  # an older release admits the machine at once
-            _check_settings(met, machine, answer, intent, host or HostFacts.inspect())
+            _check_settings(machine, answer, host or HostFacts.inspect())
             answer = await ask({**request, "follows": answer["settings"]})
     if answer.get("replaces") and not intent.has_data:
         log.warning("event=former_machine_removed name=%s reason=this machine has its name and address", machine.name)

@@ -18,9 +18,8 @@ from controlplane.local.procfs import catches
 from controlplane.local.programs import environment
 from controlplane.machine.running import COMMAND, MAKE_ROOM, agent_argv, processes_of, replica_argv
 from controlplane.machine.settings import MachineSettings, pki_of
-from controlplane.transport.builds import build_at
 
-__all__ = ["build_at", "command_of", "is_installed_build", "is_serving", "try_programs"]
+__all__ = ["command_of", "is_installed_build", "is_serving", "try_programs"]
 
 _TRY_S: Final = 60.0
 _ASK_S: Final = 2.0

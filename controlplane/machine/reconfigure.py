@@ -17,9 +17,10 @@ from controlplane.machine import trial
 from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.cleanup import check_runtime
 from controlplane.machine.maintenance_lock import MaintenanceError
-from controlplane.machine.programs import build_at, command_of, is_installed_build, is_serving, try_programs
+from controlplane.machine.programs import command_of, is_installed_build, is_serving, try_programs
 from controlplane.machine.running import COMMAND, MAKE_ROOM, check_ports, processes_of
 from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.transport.builds import build_at
 from controlplane.transport.tls import Reloader
 
 __all__ = ["reconfigure"]

@@ -30,6 +30,7 @@ from controlplane.base.revocations import Revocations
 from controlplane.base.system import sync_directory
 from controlplane.base.volume_notes import volumes_in
 from controlplane.client.members_client import MembersClient
+from controlplane.machine.cleanup import check_runtime
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.newcomer import (
@@ -111,7 +112,9 @@ async def readmit(
         return False
     await check_admission(met, token, machine, intent)
     saved = MachineSettings.load(folder) or machine
-    keeps_pods = is_related and not is_removed(folder) and saved.kubelet == machine.kubelet
+    keeps_pods = is_related and not is_removed(folder) and machine.node and saved.kubelet == machine.kubelet
+    if keeps_pods:
+        check_runtime(folder / "node", saved, machine)
     pods = "and leaves its pods running" if keeps_pods and saved.leave_pods else "with its pods"
     say(f"{machine.name} stops {pods}. It joins again; if that fails, repeat this command")
     stop_command(folder, machine, ends_pods=not keeps_pods)
@@ -120,7 +123,7 @@ async def readmit(
             running.stop(saved)
         else:
             running.stop_all(saved)
-        set_aside = partial(_set_aside, folder, machine, met, say, is_own=is_own)
+        set_aside = partial(_set_aside, folder, machine, met, say, is_own=is_own, is_related=is_related)
         await join(
             met,
             token,
@@ -130,8 +133,6 @@ async def readmit(
             intent=intent,
             before_saving=set_aside,
         )
-        if not is_related:
-            release_agent(folder / "node")
         forget_duplicate(folder / "node")
         forget_removal(folder)
         write_public(used, token.id.encode())
@@ -172,7 +173,13 @@ async def _is_refused(folder: Path, machine: MachineSettings, met: TrustedMachin
 
 
 def _set_aside(
-    folder: Path, machine: MachineSettings, met: TrustedMachine, say: Callable[[str], None], *, is_own: bool
+    folder: Path,
+    machine: MachineSettings,
+    met: TrustedMachine,
+    say: Callable[[str], None],
+    *,
+    is_own: bool,
+    is_related: bool,
 ) -> None:
     """End the machine's old identity. The mark of its removal keeps it from starting until it has the new one."""
     pki, data = pki_of(folder), folder / REPLICA
@@ -193,6 +200,8 @@ def _set_aside(
             outdated += [pki.revoked_names, pki.folder / RETIRED_FILE]
         for path in outdated:
             path.unlink(missing_ok=True)
+        if not is_related:
+            release_agent(folder / "node")
     except OSError as error:
         raise ConfigError(f"cannot set the old data aside: {error}; then run this command again") from error
     if is_own:

@@ -32,6 +32,7 @@ __all__ = [
     "remove_unit",
     "renew",
     "speaks_to_journal",
+    "stop_service",
     "unit_text",
 ]
 
@@ -164,6 +165,11 @@ def is_installed(folder: Path, *, units: Path = _UNITS) -> bool:
 
 def is_run_by_systemd(folder: Path) -> bool:
     return _BOOTED.is_dir() and is_installed(folder)
+
+
+def stop_service() -> None:
+    """Stop the service, whose pods keep running. Raises ConfigError."""
+    _run(["systemctl", "stop", NAME], timeout_s=None)
 
 
 def is_the_service() -> bool:

@@ -27,7 +27,7 @@ from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.maintenance_lock import MaintenanceError, MaintenanceLock
-from controlplane.machine.programs import build_at, command_of, is_installed_build, is_serving, try_programs
+from controlplane.machine.programs import command_of, is_installed_build, is_serving, try_programs
 from controlplane.machine.running import AGENT, COMMAND, MAKE_ROOM, REPLICA, processes_of
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.machine.status import ClusterStatus, read_status
@@ -44,6 +44,7 @@ from controlplane.machine.upgrade import (
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.recovery.download import download_snapshot
+from controlplane.transport.builds import build_at
 from controlplane.transport.tls import Reloader
 
 __all__ = ["UpgradeCaller", "upgrade_machine"]

@@ -81,7 +81,7 @@ class MemberDirectory:
         """The error for the removal of this member by the entry at ``index``."""
         return RemovedError(
             f"member {self._me.name} ({self._me.id:x}) was removed from the cluster at index {index}; its data are "
-            f"obsolete. To use this machine again, empty {data_dir} and add a new member"
+            f"obsolete. To use this machine again, move {data_dir} aside, and add a new member"
         )
 
 

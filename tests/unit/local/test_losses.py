@@ -6,7 +6,7 @@ import pytest
 
 from controlplane.base.errors import ConfigError
 from controlplane.local.cluster import LocalCluster
-from controlplane.local.losses import begin_empty, refuse_founding
+from controlplane.local.losses import begin_empty, note_complete, refuse_founding
 from tests.unit.local.losses_support import advice_of, cluster_with
 
 TRACES = ["nodes/node-1/lineage", "nodes/node-1/ranges.json", "nodes/gone/volumes/pvc-1", "kubeconfig",
@@ -45,6 +45,12 @@ def test_the_advice_for_a_replica_without_data_depends_on_the_survivors(tmp_path
             refuse_founding(cluster, ["r3"])
     else:
         refuse_founding(cluster, ["r3"])
+
+
+def test_a_recovery_counts_only_until_the_others_have_joined_again(tmp_path):
+    cluster = cluster_with(tmp_path, "kubeconfig", "replicas/r1/wal", "replicas/r1/before-recovery-1")
+    note_complete(cluster)
+    assert "qd recover --data-dir" in advice_of(cluster)["r3"]
 
 
 def test_a_new_cluster_on_purpose_deletes_neither_volumes_nor_backups_nor_a_survivor(tmp_path):
