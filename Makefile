@@ -100,7 +100,7 @@ down: setup ## Stop the cluster, and keep its data
 	@$(BIN)/qd local down
 
 clean: ## Stop the cluster, and delete .quarterdeck, .venv, dist and caches
-	@[ "$${QD_FOLDER-.quarterdeck}" = .quarterdeck ] || [ "$$QD_FOLDER" -ef .quarterdeck ] || { \
+	@[ "$${QD_FOLDER-.quarterdeck}" = .quarterdeck ] || [ "$$(realpath -m "$$QD_FOLDER")" = "$$(realpath -m .quarterdeck)" ] || { \
 	  echo "make clean deletes ./.quarterdeck, but QD_FOLDER names another folder. Unset it, or run: qd local down --destroy"; exit 2; }
 	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/machines/network ]; then $(BIN)/qd chaos heal; fi
 	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/cluster.json ]; then $(BIN)/qd local down --destroy --yes; fi

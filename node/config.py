@@ -9,6 +9,7 @@ from pathlib import Path
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.failure_timings import PULSE_DEAD_S
+from controlplane.base.kubelet_files import default_pod_logs, has_kubelet
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain, check_provider_id
@@ -22,10 +23,6 @@ from node.runtime import logs
 from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
-
-#: Signs of a kubelet on this machine. It would not start if the agent took its port first, and it deletes the logs of
-#: pods that it does not know.
-_KUBELET_SETTINGS = ("/etc/kubernetes/kubelet.conf", "/var/lib/rancher/k3s/agent", "/var/lib/rancher/rke2/agent")
 
 PROXY_MODES = ("userspace", "nftables")
 RUNTIMES = ("process", "cri")
@@ -167,12 +164,12 @@ class AgentConfig:
             return None if self.pod_logs == Path(os.devnull) else self.pod_logs
         if self._shares_host and self.runtime != "cri":
             return None
-        return Path("/var/log/quarterdeck/pods" if any(map(os.path.exists, _KUBELET_SETTINGS)) else "/var/log/pods")
+        return default_pod_logs()
 
     @property
     def kubelet_listen(self) -> str:
         """The address at which the Prometheus operator expects a kubelet's metrics. Empty: there is none."""
-        is_ours = not self._shares_host and not any(map(os.path.exists, _KUBELET_SETTINGS))
+        is_ours = not self._shares_host and not has_kubelet()
         port = KUBELET_PORT if self.kubelet_port is None and is_ours else self.kubelet_port
         return f"{self.listen.rpartition(':')[0]}:{port}" if port else ""
 

@@ -44,7 +44,7 @@ PATIENCE_S: Final = 120.0
 #: The limit for commands that wait for other processes themselves.
 _COMMAND_S: Final = 300.0
 _POLL_S: Final = 0.02
-_CHOOSES_CLUSTER: Final = re.compile(r"(QD|QUARTERDECK)_(ENDPOINTS|FOLDER|CACERT|CERT|KEY)")
+_CHOOSES_CLUSTER: Final = re.compile(r"(QD|QUARTERDECK)_(ENDPOINTS|FOLDER|CACERT|CERT|KEY|NAMESPACE)|KUBECONFIG")
 _WITH_BOOT_ID: Final = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
 _WITH_UNITS: Final = (
     'mount --bind "$0" /etc/systemd && { [ ! -d /run/systemd ] || mount -t tmpfs tmpfs /run/systemd; } && exec "$@"'

@@ -11,7 +11,6 @@ import json
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 from typing import Final
 
 import psutil
@@ -19,6 +18,7 @@ import psutil
 from controlplane.base.clock import Clock
 from controlplane.base.limits import MIB
 from controlplane.base.tether import TetheredProgram
+from controlplane.base.times import time_s
 
 __all__ = ["ABANDONED_LOCK_S", "STALE_LOCK_S", "ResticWatch", "names_other_program"]
 
@@ -38,7 +38,7 @@ def names_other_program(lock_json: str, now_ms: int) -> bool:
     """
     try:
         lock = json.loads(lock_json)
-        age_s = now_ms / 1000 - datetime.fromisoformat(lock["time"]).timestamp()
+        age_s = now_ms / 1000 - time_s(lock["time"])
         is_tested = lock["hostname"] == socket.gethostname() and age_s <= STALE_LOCK_S
         return is_tested and psutil.Process(lock["pid"]).name() != "restic"
     except psutil.NoSuchProcess:

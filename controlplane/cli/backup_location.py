@@ -82,14 +82,15 @@ async def resume_backups(
         return
     if settings.is_active_in(f"{cluster_id:016x}"):
         return
+    restored = settings
     try:
-        settings = await successor_settings(settings, named, cluster_id, SystemClock())
+        settings = await successor_settings(restored, named, cluster_id, SystemClock())
         await asyncio.to_thread(save_keys, settings)
+        earlier = await read_status(client)
+        await write_settings(client, settings, before=restored)
     except QuarterdeckError as error:
         say_backups_are_off(settings.place, error)
         return
-    earlier = await read_status(client)
-    await write_settings(client, settings)
     warn_about_token(settings)
     for _ in range(_FIRST_BACKUP_S):
         await asyncio.sleep(1)

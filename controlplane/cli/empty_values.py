@@ -12,8 +12,8 @@ import click
 
 __all__ = ["is_empty", "refuse_empty"]
 
-#: The argument with the command line of another program, which may have empty words.
-_FOREIGN: Final = "command"
+#: The command line of another program may have empty words, and an empty credential of etcd removes the saved one.
+_MAY_BE_EMPTY: Final = frozenset({"command", "store_user", "store_ca", "store_cert", "store_key"})
 
 
 def is_empty(value: str) -> bool:
@@ -30,5 +30,5 @@ def refuse_empty(command: click.Command, context: click.Context, words: Sequence
     for parameter in command.params:
         value = values.get(parameter.name or "")
         texts = value if isinstance(value, list | tuple) else [value]
-        if parameter.name != _FOREIGN and any(isinstance(text, str) and is_empty(text) for text in texts):
+        if parameter.name not in _MAY_BE_EMPTY and any(isinstance(text, str) and is_empty(text) for text in texts):
             raise click.BadParameter("it is empty. Give a value, or leave it out", context, parameter)

@@ -76,7 +76,7 @@ def _check(context: click.Context) -> None:
     _check_options(context)
     if not is_reading(context):
         _check_empty_variables(context)
-        if context.params.get("all_namespaces") and is_typed(context, "namespace"):
+        if context.params.get("all_namespaces") and (is_typed(context, "namespace") or has_own_namespace(context)):
             fail("--all-namespaces cannot be combined with --namespace", EXIT_USAGE)
     _check_endpoints_against_folder(context)
     _check_kubeconfig(context)

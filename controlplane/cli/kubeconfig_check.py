@@ -47,12 +47,22 @@ def with_kubeconfig(context: click.Context) -> CliSettings:
         if (current := current_context(os.environ["KUBECONFIG"])) is None:
             return settings
         _require_same_cluster(settings, endpoints, credentials, current)
-        settings = replace(settings, context_namespace=current.namespace)
-        if credentials is not None and settings.tls is None and command_name(context) in AS_IN_KUBECTL:
-            settings = replace(settings, context_tls=current.user_files(credentials.files.ca))
     except ConfigError as error:
         _report(context, str(error))
-    return settings
+        return settings
+    settings = replace(settings, context_namespace=current.namespace)
+    if credentials is None or settings.tls is not None or command_name(context) not in AS_IN_KUBECTL:
+        return settings
+    try:
+        return replace(settings, context_tls=current.user_files(credentials.files.ca))
+    except ConfigError as error:
+        if not is_reading(context):
+            fail(
+                f"qd cannot act as the user of KUBECONFIG: {error}\nGive --folder to act as the administrator",
+                EXIT_USAGE,
+            )
+        err.print(f"reading as the administrator, and not as the user of KUBECONFIG: {error}")
+        return settings
 
 
 def _report(context: click.Context, difference: str) -> None:

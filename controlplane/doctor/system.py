@@ -15,6 +15,7 @@ import psutil
 
 from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.kubelet_files import KUBELET_LOGS, default_pod_logs
 from controlplane.base.limits import MIB
 from controlplane.base.user_namespaces import find_obstacle
 from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
@@ -40,7 +41,6 @@ _CONTROLLERS: Final = ("memory", "cpu")
 _SYNC_S_MAX: Final = 0.010
 _SYNCS_MAX, _SYNCS_S_MAX = 25, 0.5
 _FREE_BYTES_MIN: Final = 1024 * MIB
-_KUBELET_LOGS: Final = Path("/var/log/pods")
 
 
 def user_namespaces(role: MachineRole, host: Host) -> CheckReport:
@@ -89,8 +89,8 @@ def tun_device(role: MachineRole, host: Host) -> CheckReport:
 
 def pod_logs(role: MachineRole, host: Host) -> CheckReport:
     """Check that no kubelet shares the directory of container logs. Its socket shows it even inside k3s."""
-    directory = Path(flag_value(role.node_args, "--pod-logs-dir") or _KUBELET_LOGS)
-    if directory == _KUBELET_LOGS and "/device-plugins/kubelet.sock" in host.read("/proc/net/unix"):
+    directory = Path(flag_value(role.node_args, "--pod-logs-dir") or default_pod_logs(host.files))
+    if directory == KUBELET_LOGS and "/device-plugins/kubelet.sock" in host.read("/proc/net/unix"):
         return CheckReport.bad(
             f"a kubelet runs on this machine, and deletes the logs of this cluster's pods in {directory}",
             "add --node-arg=--pod-logs-dir=/var/log/quarterdeck/pods to `qd server` or `qd join`, or stop that kubelet",
@@ -135,7 +135,7 @@ def control_groups(role: MachineRole, host: Host) -> CheckReport:
         return report
     return CheckReport.bad(
         "the agent has no control group that it may divide, so the processor time of containers is not limited",
-        "stop this machine, and run `qd server --install`; systemd must use version 2 of control groups",
+        "stop `qd server`, and run `qd server --install`; systemd must use version 2 of control groups",
     )
 
 

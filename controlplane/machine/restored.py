@@ -50,6 +50,7 @@ from controlplane.kube.volume_lineage import earlier_volumes
 from controlplane.kube.volumes import claims_of
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
+from controlplane.recovery.place import moved_to
 from controlplane.transport.tls import Reloader
 
 __all__ = ["VolumeRecovery", "finish_recovery", "plan_recovery"]
@@ -175,8 +176,7 @@ async def _carry_out(recovery: VolumeRecovery, pods: list[Pod], client: ApiClien
     """``pods`` are the pods of the lost nodes. A controller deletes them as soon as their nodes are removed."""
     settings = await read_settings(client)
     if settings is not None and recovery.place:
-        moved = replace(settings, place=recovery.place, environment=recovery.environment or settings.environment)
-        moved = replace(moved, predecessor=recovery.predecessor)
+        moved = replace(moved_to(settings, recovery.place, recovery.environment), predecessor=recovery.predecessor)
         await write_settings(client, replace(moved, cluster_id="", since_ms=clock.wall_ms()))
     # Remove the nodes first: they still look ready, so the scheduler would choose them.
     for name, uid in recovery.nodes.items():

@@ -192,8 +192,13 @@ class Archiver:
             log.info("event=archive-goes-on url=%s behind_index=%d", self._repository.url, position.index)
             self._position = position
             self.revision = tip.revision
-            await self._step()
-            if snapshots := await self._worker.run(self._repository.snapshots):
+            try:
+                await self._step()
+                snapshots = await self._worker.run(self._repository.snapshots)
+            except Exception:
+                self._position = None  # so that the next attempt also checks that the log has a snapshot before it
+                raise
+            if snapshots:
                 self.revision = max(self.revision, snapshots[0].revision)
                 return
         self._position = await self._find_position()

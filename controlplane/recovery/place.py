@@ -19,6 +19,7 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Final
 from urllib.parse import urlsplit
@@ -30,7 +31,7 @@ from controlplane.recovery.bucket import KEY_ID, bucket_variables, place_environ
 from controlplane.recovery.object_store import BackupStorage, StoredObject, is_url, open_objects
 from controlplane.recovery.repository import BackupKeys
 
-__all__ = ["BackupPlace", "credentials_in", "is_place", "keys_of", "place_named"]
+__all__ = ["BackupPlace", "credentials_in", "is_place", "keys_of", "moved_to", "place_named"]
 
 _MARKER: Final = "place.json"
 _FORMAT: Final = 1
@@ -60,6 +61,14 @@ def credentials_in(environment: Mapping[str, str], place: str, before: BackupSet
     if before is None or (environment.get(KEY_ID) and urlsplit(place).netloc != urlsplit(before.place).netloc):
         return bucket_variables(environment, {})
     return bucket_variables(environment, before.environment)
+
+
+def moved_to(settings: BackupSettings, place: str, environment: Mapping[str, str]) -> BackupSettings:
+    """Return restored settings with the place and the variables of the restore. Stored credentials stay if the restore
+    has found its own in a file, which the other machines may lack."""
+    if KEY_ID not in environment and urlsplit(place).netloc == urlsplit(settings.place).netloc:
+        environment = {**settings.environment, **environment}
+    return replace(settings, place=place, environment=dict(environment or settings.environment))
 
 
 def keys_of(settings: BackupSettings) -> BackupKeys:

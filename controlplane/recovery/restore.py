@@ -466,7 +466,7 @@ def _has_same_settings(before: Installation, after: Installation) -> bool:
 class Restored:
     """The result of a restore as a new cluster. ``snapshot_revision`` and ``created_at_ms`` (wall clock; 0: not known)
     are the recovery point. ``revision`` is where the new cluster starts. ``backup_location`` got the backups of the
-    restored state, and is empty if they were off."""
+    restored state, and is empty if they were off. ``backup_place_id`` is its id."""
 
     snapshot_revision: int
     revision: int
@@ -476,6 +476,7 @@ class Restored:
     term: int
     created_at_ms: int = 0
     backup_location: str = ""
+    backup_place_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -556,16 +557,17 @@ def prepare_new_cluster(
     )
     restored = Restored(
         info.header.revision, header.revision, keys, state_hash, header.index, header.term, info.header.created_at_ms,
-        _backup_location(installation) if installation is not None else "",
+        *_backup_location(installation),
     )  # fmt: skip
     return ClusterSeed(restored, new_members, cluster_id, header, state, info.header.cluster_id, info.file_bytes)
 
 
-def _backup_location(installation: Installation) -> str:
+def _backup_location(installation: Installation | None) -> tuple[str, str]:
+    """Return the location of enabled backups and its id, or two empty strings."""
     from controlplane.recovery.installation_objects import InstallationObjects  # a slow import
 
-    settings = InstallationObjects(installation.keys, None).shown_backup_settings()
-    return settings.place if settings is not None and settings.enabled else ""
+    settings = InstallationObjects(installation.keys, None).shown_backup_settings() if installation else None
+    return (settings.place, settings.place_id) if settings is not None and settings.enabled else ("", "")
 
 
 def restore_member(

@@ -17,7 +17,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.lineage import other_writer
-from controlplane.recovery.place import BackupPlace, credentials_in, place_named
+from controlplane.recovery.place import BackupPlace, credentials_in, moved_to, place_named
 
 __all__ = ["forget_location", "location_at", "note_location", "noted_location", "successor_settings"]
 
@@ -46,7 +46,7 @@ async def successor_settings(
     """
     if named is None or named.place_id != settings.place_id:
         raise ConfigError("it was not restored from that location, which the original cluster may still use")
-    moved = replace(settings, place=named.place, environment=named.environment or settings.environment)
+    moved = moved_to(settings, named.place, named.environment)
     if writer := await other_writer(await asyncio.to_thread(BackupPlace, moved), cluster_id, clock):
         raise ConfigError(f"the cluster {writer.shown} still writes to {named.place}")
     return replace(moved, cluster_id=f"{cluster_id:016x}", predecessor=settings.cluster_id, since_ms=clock.wall_ms())

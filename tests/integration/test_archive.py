@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import shutil
 from pathlib import Path
 
 import pytest
@@ -109,7 +110,11 @@ async def test_a_cluster_founded_again_does_not_go_on_in_the_archive_of_the_lost
     archive = tmp_path / "archive"
     for life, writes in ((b"first", 200), (b"second", 5)):
         options = ("--archive", str(archive), "--cluster-token", "the-same")
+        if archive.exists():  # it is not mounted yet, or the replica would refuse to found the cluster
+            archive.rename(tmp_path / "unmounted")
         async with running(tmp_path / life.decode(), None, *options) as fleet:
+            for folder in tmp_path.glob("unmounted/*"):  # noqa: ASYNC240
+                shutil.copytree(folder, archive / folder.name)
             client = fleet.client()
             for count in range(writes):
                 assert isinstance(await client.put(b"w/%d" % count, life), Acknowledged)

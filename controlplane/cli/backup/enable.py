@@ -37,7 +37,7 @@ _PERIOD: Final = Seconds("5s", "366d", is_whole=True)
 @click.argument("place", metavar="LOCATION")
 @click.option("--every", type=_PERIOD, help="Time between two backups of a volume. Default: 1h.")
 @click.option("--trial-every", type=_PERIOD, help="Time between two restore trials. Default: 24h.")
-@click.option("--keep", metavar="RULES", help=f"Backups to keep. Later, unnamed rules stay. Default: {KEEP}.")
+@click.option("--keep", metavar="RULES", help=f"Backups to keep; omitted rules keep their values. Default: {KEEP}.")
 @click.option("--key-file", type=click.Path(dir_okay=False, path_type=Path), help="Use the secret in this file.")
 @click.pass_context
 @coroutine

@@ -85,7 +85,7 @@ def read_namespace(
         )
     for note in state.notes:
         err.print(note)
-    if lost := [key for key in state.contents.unreadable if key.split("/")[-2] == namespace]:
+    if lost := state.contents.unreadable_in(namespace):
         raise NotCoveredError(f"{lost[0]} cannot be read; if it is encrypted, give --encryption-provider-config")
     return state
 

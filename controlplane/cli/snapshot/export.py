@@ -59,7 +59,7 @@ async def export(
         click.echo(_stream(found, chosen), nl=False)
     else:
         _files(found, chosen, folder)
-    unreadable = found.unreadable_in(namespace)
+    unreadable = [key for key in found.unreadable_in(namespace) if events or not key.startswith("/registry/events/")]
     for key in unreadable:
         err.print(f"skipped: {key!r}: {found.unreadable[key]}")
     others = f"; skipped {len(found.keys)} keys that are no objects" if found.keys else ""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.cli.common import (
     EXIT_USAGE,
     CliSettings,
@@ -141,7 +141,10 @@ async def restore(
         else:
             from controlplane.recovery.succession import location_at  # a slow import
 
-            choices = replace(choices, location=await asyncio.to_thread(location_at, source))
+            try:
+                choices = replace(choices, location=await asyncio.to_thread(location_at, source))
+            except QuarterdeckError as error:  # the state itself was read, and may be the last copy
+                err.print(f"! backups cannot continue there: {error}")
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
             await _restore_all(
                 settings_of(context), path, chosen, seed, choices,
@@ -400,7 +403,7 @@ def _seed(
         f"{name}: {restored.keys} keys of revision {restored.snapshot_revision}, going on at {restored.revision}; "
         f"state hash {restored.state_hash}"
     )
-    if restored.backup_location and location is not None:
+    if restored.backup_location and location is not None and location.place_id == restored.backup_place_id:
         note_location(data_dir, location)
         err.print(f"backups continue in {location.place} once the members run, unless another cluster writes there")
     elif restored.backup_location:

@@ -105,7 +105,9 @@ class ResourceQuotaController(Controller):
             self.env.caches.of(row.as_type).on_change(self._object_changed)
         total: Counter[str] = Counter()
         now_s = self.env.clock.wall_ms() // 1000
-        for stored in (await self.env.client.list(row.as_type, namespace=quota.metadata.namespace)).items:
+        # One unreadable Secret must not keep the quota from getting back what deleted pods have used.
+        listed = await self.env.client.list(row.as_type, namespace=quota.metadata.namespace, may_omit=True)
+        for stored in listed.items:
             obj = counted_form(row.qualified, stored)
             if in_scope(quota, obj):
                 total.update(usage_of(row.qualified, obj, now_s))

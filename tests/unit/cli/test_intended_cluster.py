@@ -109,6 +109,8 @@ def test_no_destructive_command_accepts_an_empty_variable_that_it_would_obey_or_
         (f"-e {DECOY_ENDPOINT} delete pod a", {"QD_FOLDER": "given"}, None),
         ("--folder given local down --destroy", {"QD_ENDPOINTS": DECOY_ENDPOINT}, None),
         ("-n shop delete pods --all -A", {}, 2),
+        ("delete pods --all -n shop -A", {}, 2),
+        ("server --store-user=", {}, None),
         ("envtest run -- sh -c ,", {}, None),
     ],
 )
