@@ -10,7 +10,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.snapshot.newest import settle_installation
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.installation_objects import InstallationObjects
-from controlplane.recovery.place import BackupPlace
+from controlplane.recovery.place import BackupPlace, moved_to
 from controlplane.recovery.restore import RestoreChoices
 from controlplane.recovery.succession import location_at, successor_settings
 from tests.unit.recovery.support import Life
@@ -62,3 +62,10 @@ def test_a_new_machine_says_so_if_its_restore_turns_backups_off(tmp_path, monkey
     snapshot = Life(tmp_path / "unused").snapshot_file(tmp_path / "file")
     _, lines = settle_installation(snapshot, None, RESTORED if is_named else None, RestoreChoices())
     assert any("`qd backup enable /old/mount`" in line for line in lines) != is_named
+
+
+def test_a_restore_that_brings_only_a_region_keeps_the_stored_credentials_of_the_bucket():
+    stored = BackupSettings(place="s3://bucket/a", environment={"AWS_ACCESS_KEY_ID": "id", "AWS_REGION": "old"})
+    region = {"AWS_REGION": "new"}
+    assert moved_to(stored, "s3://bucket/b", region).environment == {"AWS_ACCESS_KEY_ID": "id", **region}
+    assert moved_to(stored, "s3://another/b", region).environment == region
