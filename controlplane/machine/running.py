@@ -36,7 +36,7 @@ from controlplane.base.listener import bind_http
 from controlplane.base.log_files import rotate
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
-from controlplane.base.system import is_shutting_down
+from controlplane.base.system import is_linux, is_shutting_down
 from controlplane.local.cluster import EVERY_NAME
 from controlplane.local.losses import DAMAGE
 from controlplane.local.pods import kill_helpers
@@ -85,7 +85,8 @@ COMMAND: Final = "command"
 #: end, and leave the pods to the next agent.
 MAKE_ROOM: Final = signal.SIGUSR1
 #: Sent to this program or to an agent, the signal means: end the pods in order, and stop.
-SHUT_DOWN: Final = signal.SIGPWR
+#: macOS lacks it, and loads this module only for other commands.
+SHUT_DOWN: Final = signal.SIGPWR if is_linux() else signal.SIGTERM
 #: All signals that this program handles.
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, MAKE_ROOM, SHUT_DOWN)
 _LOOK_S: Final = 0.5

@@ -197,6 +197,7 @@ class Archiver:
                 snapshots = await self._worker.run(self._repository.snapshots)
             except Exception:
                 self._position = None  # so that the next attempt also checks that the log has a snapshot before it
+                self._loose.clear()
                 raise
             if snapshots:
                 self.revision = max(self.revision, snapshots[0].revision)

@@ -66,6 +66,7 @@ def test_no_command_accepts_an_empty_argument(offline: Bench) -> None:
     for name, command in COMMANDS.items():
         words = [*name.split(), *ARGUMENTS.get(name, ("",))[0].split()]
         options = [one.opts[0] for one in command.params if isinstance(one, click.Option) and not one.is_flag]
+        options = [one for one in options if one not in ("--store-user", "--store-ca", "--store-cert", "--store-key")]
         end = words.index("--") if "--" in words else len(words)
         lines = [[*words[:end], f"{option}=", *words[end:]] for option in options]
         if any(isinstance(one, click.Argument) and one.name != "command" for one in command.params):

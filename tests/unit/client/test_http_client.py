@@ -33,9 +33,9 @@ async def replica(status, body=""):
 async def test_the_client_fails_over_to_the_next_replica_and_stays_there(method, status):
     async with replica(status) as (bad, refused), replica(200, "[1]") as (good, _):
         async with HttpClient([f"127.0.0.1:{free_port()}", bad, good], None) as http:
-            assert await http.ask(method, "/") == [1]
+            assert await http.ask(method, "/a") == [1]
             refused.clear()
-            assert await http.ask(method, "/") == [1]
+            assert await http.ask(method, "/a") == [1]
         assert refused == []
 
 
@@ -44,14 +44,14 @@ async def test_a_write_that_may_have_arrived_is_not_sent_again(status):
     async with replica(status) as (bad, first), replica(200, "{}") as (good, second):
         async with HttpClient([bad, good], None) as http:
             with pytest.raises(UnavailableError) as failed:
-                await http.ask("DELETE", "/")
+                await http.ask("DELETE", "/a")
         assert (failed.value.unknown_outcome, first, second) == (True, ["DELETE"], [])
 
 
 async def test_a_refusal_of_a_repeated_write_says_that_an_earlier_attempt_may_have_arrived():
     async with replica(504) as (bad, _), replica(404) as (good, _), HttpClient([bad, good], None) as http:
         with pytest.raises(NotFoundError) as failed:
-            await http.ask("DELETE", "/", is_repeatable=True)
+            await http.ask("DELETE", "/a", is_repeatable=True)
     assert failed.value.unknown_outcome
 
 
@@ -72,7 +72,7 @@ async def test_a_replica_whose_client_port_serves_only_grpc_is_asked_at_its_metr
     await server.start()
     try:
         async with replica(200, "[1]") as (metrics, asked), HttpClient([endpoint], None) as http:
-            assert [await http.ask(method, "/") for method in ("GET", "DELETE")] == [[1], [1]]
+            assert [await http.ask(method, "/a") for method in ("GET", "DELETE")] == [[1], [1]]
     finally:
         await server.stop(None)
     assert asked == ["GET", "DELETE"]

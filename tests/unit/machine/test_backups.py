@@ -42,7 +42,7 @@ NEW = {"name": "n1", "address": "127.0.0.1"}
 
 @pytest.fixture(autouse=True)
 def no_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controlplane.machine.founding.check_ports", lambda _machine: None)
+    monkeypatch.setattr("controlplane.machine.founding.check_ports", lambda _machine, **_: None)
     monkeypatch.setattr("controlplane.machine.requirements._why_no_nftables", lambda: "not in this test")
 
 

@@ -62,7 +62,7 @@ class SharedPlace:
 
 @pytest.fixture
 def place(tmp_path, monkeypatch):
-    monkeypatch.setattr("controlplane.machine.founding.check_ports", lambda _machine: None)
+    monkeypatch.setattr("controlplane.machine.founding.check_ports", lambda _machine, **_: None)
     monkeypatch.setattr("controlplane.machine.requirements._why_no_nftables", lambda: "not in this test")
     return SharedPlace(tmp_path)
 

@@ -199,7 +199,7 @@ def test_a_value_that_is_no_object_is_left_out_by_name_and_everything_else_is_th
     assert [which.name for which in found.ordered()] == ["a", "p"]
     assert list(found.unreadable) == list(found.keys) == ["/registry/pods/team/x"]
     done = CliRunner().invoke(export, [str(file_of(tmp_path / "s.qdsnap", foreign, stored(config("a")))), "-"])
-    assert done.exit_code == 0
+    assert done.exit_code == 1, "the export is incomplete"
     assert "skipped: '/registry/pods/team/x'" in done.stderr
 
 
@@ -209,7 +209,7 @@ def test_a_name_that_leads_out_of_the_folder_is_not_exported(tmp_path: Path) -> 
     escaping.key = b"/registry/configmaps/../../escaped/x"
     file = file_of(tmp_path / "s.qdsnap", escaping, stored(config("a")))
     done = CliRunner().invoke(export, [str(file), str(tmp_path / "within" / "manifests")])
-    assert done.exit_code == 0
+    assert done.exit_code == 1, "the export is incomplete"
     assert "skipped: '/registry/configmaps/../../escaped/x'" in done.stderr
     written = sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*.yaml"))
     assert written == ["within/manifests/team/configmaps.yaml"]

@@ -148,7 +148,7 @@ def _pod(**spec: Any) -> dict[str, Any]:
         ),
         (
             {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "x", "creationTimestamp": "2024-13-01T00:00:00Z"}},
-            "metadata.creationTimestamp: is not a valid time",
+            "metadata.creationTimestamp: must be an RFC 3339 time",
         ),
         (
             {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}, "binaryData": {"a": "!"}},

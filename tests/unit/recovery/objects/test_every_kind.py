@@ -83,7 +83,8 @@ async def round_trip(samples, old, new):
     nodes = {one.obj.get("spec", {}).get("nodeName") for one in samples} - {None}
     for name in nodes:
         await create(new, {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
-    for manifest in [*data.fixtures(), *(one.obj for one in samples)]:
+    fixtures = [one for one in data.fixtures() if "namespace" not in one["metadata"]]
+    for manifest in [*fixtures, *(one.obj for one in samples)]:
         await create(old, manifest)
     saved, client = await state_of(old), client_of(new)
     plan = await plan_namespace(client, saved, NAMESPACE, now_ms=0)

@@ -107,10 +107,10 @@ async def test_http2_without_grpc_gets_the_same_answers() -> None:
         block, body = await answered(client, 5)
         assert block.startswith(b"\x88")
         assert b"[+]fine ok" in body
-        client.send(http(7, "HEAD", "/version"))
+        client.send(http(7, "HEAD", "/readyz"))
         block, body = await answered(client, 7)
         assert (block[:1], body) == (b"\x88", b"")
-        assert literal(b"content-type", b"application/json") in block
+        assert literal(b"content-type", b"text/plain; charset=utf-8") in block
         assert b"transfer-encoding" not in block
         client.send(http(9, "GET", "/nothing"))
         assert (await answered(client, 9))[0].startswith(status_field(404))
