@@ -539,7 +539,7 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
     """Choose the method that serves a request. Raises ApiError if there is none."""
     kind = target.kind
     found: _Serve | None = None
-    if kind.is_custom and kind.namespaced and not target.namespace and verb not in ("list", "watch"):
+    if not kind.has_go_type and kind.namespaced and not target.namespace and verb not in ("list", "watch"):
         raise status.no_such_resource()
     if verb == "watch":
         found = ObjectApi._watch if http_method == "GET" and kind is not special_writes.BINDING else None

@@ -91,7 +91,7 @@ def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> Reque
     kind = kinds.at(api_version, parts[0])
     if kind is None or len(parts) > 3:
         return None
-    if not kind.namespaced and (namespace or (namespace == "" and not kind.is_custom)):
+    if not kind.namespaced and (namespace or (namespace == "" and kind.has_go_type)):
         return None
     name, subresource = (*parts[1:], "", "")[:2]
     if (name and kind.namespaced and namespace is None) or (is_watch and subresource):
