@@ -30,8 +30,7 @@ def test_missing_fields_are_found_in_lists_and_in_the_status():
 def test_samples_and_fixtures_of_one_kind_and_namespace_have_different_names():
     objects = [*(sample.obj for sample in written() if sample.is_storable), *data.fixtures()]
     names = Counter(
-        (obj["apiVersion"], obj["kind"], obj["metadata"].get("namespace"), obj["metadata"]["name"])
-        for obj in objects
+        (obj["apiVersion"], obj["kind"], obj["metadata"].get("namespace"), obj["metadata"]["name"]) for obj in objects
     )
     assert [name for name, count in names.items() if count > 1] == []
 
