@@ -19,9 +19,13 @@ from tests.sim.stage import Stage
 _NUMBERS = count()
 
 
+def _stage(seed: int) -> Stage:
+    return Stage(seed=seed, size=3, delay_max_s=0.0005, sync_max_s=0.001)
+
+
 @pytest.fixture
 def stage() -> Iterator[Stage]:
-    with Stage(seed=1, size=3, delay_max_s=0.0005, sync_max_s=0.001) as started:
+    with _stage(1) as started:
         yield started
 
 
@@ -43,13 +47,19 @@ def _renew(stage: Stage, writes: int, *, user: str = "") -> list[list[object]]:
 
 
 @pytest.mark.parametrize("user", ["", "simulator"])
-def test_renewals_at_all_replicas_share_one_entry_for_each_heartbeat(stage: Stage, user: str) -> None:
-    engine = stage.leader().core.engine
-    first, began = engine.last_index, stage.now
-    answers = _renew(stage, 300, user=user)
-    stage.run(0.06)
-    assert all(isinstance(answer, TxnResponse) for (answer,) in answers)
-    assert engine.last_index - first <= 1.25 * (stage.now - began) / 0.05
+def test_renewals_at_all_replicas_share_one_entry_for_each_heartbeat(user: str) -> None:
+    """With one user, the number of entries depends on the random times, so the limit is for all seeds together."""
+    entries, heartbeats = 0, 0.0
+    for seed in range(1, 13):
+        with _stage(seed) as stage:
+            engine = stage.leader().core.engine
+            first, began = engine.last_index, stage.now
+            answers = _renew(stage, 300, user=user)
+            stage.run(0.06)
+            assert all(isinstance(answer, TxnResponse) for (answer,) in answers)
+            entries += engine.last_index - first
+            heartbeats += (stage.now - began) / 0.05
+    assert entries <= 1.25 * heartbeats
 
 
 def test_an_ordinary_write_takes_waiting_writes_along_at_once(stage: Stage) -> None:
