@@ -28,7 +28,7 @@ class RepairObservation:
 
 @dataclass(slots=True)
 class RepairRecord:
-    """One history. ``cluster_uid`` is the uid of the namespace ``default`` before the first breakage."""
+    """The observations of one history. ``cluster_uid`` is the first uid of the namespace ``default``."""
 
     cluster_uid: str = ""
     observations: list[RepairObservation] = field(default_factory=list)

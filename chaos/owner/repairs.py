@@ -45,7 +45,7 @@ class RepairPlayer:
         self._cluster, self._site, self._witness = cluster, cluster.site, Witness(cluster)
         self._record, self.followed = RepairRecord(), Counter[str]()
         self._last = "the set-up"
-        #: What the owner knows: the replicas whose data is lost or damaged, and the reinstalled machines.
+        #: The owner knows which replicas have lost or damaged data, and which machines were reinstalled.
         self._lost, self._reinstalled = set[str](), set[str]()
         #: The replica from which a restore or a recovery has rebuilt the cluster since the last breakage.
         self._rebuilt_on = ""

@@ -230,7 +230,7 @@ class Copier:
         self._work = work
         self._reserve_bytes = reserve_bytes
         self._handles = handles
-        #: By path. A directory comes before its files.
+        #: The keys are paths. A directory comes before its files.
         self._entries: dict[str, _Entry] = {}
         self._saved: dict[str, _Saved] = {}
         self._copies: dict[_Inode, _FileCopy] = {}

@@ -69,7 +69,7 @@ def test_applications_keep_the_address_that_the_api_gives_up(store: Store, monke
 
 
 @pytest.mark.parametrize("moment", ["check_free", "is_taken_up"])
-def test_an_address_that_somebody_sets_meanwhile_stays(store, monkeypatch, moment) -> None:
+def test_a_concurrent_change_of_the_api_address_is_kept(store, monkeypatch, moment) -> None:
     """Regression: the command overwrote it, and so did its return to the old address."""
     monkeypatch.setattr(command, moment, lambda *_: store_address(store, "other.example:7410"))
     done = qd("address", "api", "192.0.2.100")

@@ -60,7 +60,7 @@ def test_a_status_without_nodes_and_pods_fails(rig: Rig, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("read", [read_cloud_findings, read_ingress_findings])
-async def test_what_the_user_may_not_read_is_a_problem_of_the_status(read) -> None:
+async def test_status_reports_a_forbidden_read_as_a_problem(read) -> None:
     client = AsyncMock()
     client.get.side_effect = client.list.side_effect = ApiError(Code.PERMISSION_DENIED, "forbidden")
     assert "not checked" in (await read(client))[0].what

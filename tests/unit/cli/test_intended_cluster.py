@@ -115,7 +115,7 @@ def test_no_destructive_command_accepts_an_empty_variable_that_it_would_obey_or_
         ("envtest run -- sh -c ,", {}, None),
     ],
 )
-def test_what_narrows_or_redirects_a_change_is_not_ignored(
+def test_a_changing_command_does_not_ignore_a_variable_or_option(
     offline: Bench, line: str, variables: dict[str, str], code: int | None
 ) -> None:
     assert offline.check(line.split(), "namespace", env=variables)[1] == code

@@ -34,7 +34,7 @@ def would_run(*words: str, env: dict[str, str] | None = None) -> list[str]:
         (("NODES=5", "TLS=off"), {}, ["--nodes", "5", "--no-tls"]),
     ],
 )
-def test_make_cluster_passes_on_what_was_said(
+def test_make_cluster_passes_on_the_given_variables(
     words: tuple[str, ...], env: dict[str, str], said: list[str], tmp_path: Path
 ) -> None:
     """Regression: ``PORT_BASE=9400 make cluster; make down; make cluster`` was refused."""

@@ -34,7 +34,7 @@ def test_an_archive_on_another_disk_is_a_trace_and_the_advice_names_it(tmp_path)
         refuse_founding(tmp_path / "empty", machine)
 
 
-def test_an_interrupted_first_start_is_no_trace(tmp_path):
+def test_an_interrupted_first_start_does_not_prevent_founding(tmp_path):
     create(tmp_path, "lock", "pki/ca.crt", "pki/ca.key", "pki/admin.crt", "replica/store.json")
     assert refuse_founding(tmp_path, MACHINE) is None
 

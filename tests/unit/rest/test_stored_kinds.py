@@ -52,7 +52,7 @@ async def test_it_is_stored_as_json_where_kubernetes_stores_it(site: Site):
     assert "resourceVersion" not in stored["metadata"]
 
 
-async def test_a_value_that_is_no_object_fails_the_list_and_can_be_deleted(site: Site):
+async def test_an_undecodable_value_fails_the_list_and_can_be_deleted(site: Site):
     await site.ask("POST", SECRETS, SECRET)
     await site.cluster.kv.put(PutRequest(key=b"/registry/secrets/default/broken", value=b'{"kind": "Secret"}'))
     assert (await site.ask("GET", SECRETS))[0] == 500
