@@ -78,6 +78,8 @@ class Machines:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         #: Starts ``qd server`` on a machine, in the way in which its last command was typed.
         self._boot: dict[str, Callable[[], None]] = {}
+        #: The printed commands that :meth:`replica_command` has returned.
+        self._taken: list[list[str]] = []
 
     # -- equipment ---------------------------------------------------------------------------------------------------
 
@@ -188,9 +190,20 @@ class Machines:
         return self._running[name].pid if self.is_running(name) else None
 
     def join_commands(self, name: str) -> tuple[list[str], list[str]]:
-        """Wait for the commands that a new cluster prints. Return their arguments: for a replica, and for a node."""
-        replica, node = (line.split()[1:] for line in self.wait_said(name, " --node").splitlines() if "--token" in line)
+        """Wait for the commands that a new cluster prints. Return their arguments: for one replica, and for nodes."""
+        replica, *_, node = self._printed_commands(name)
         return replica, node
+
+    def replica_command(self, founder: str) -> list[str]:
+        """Return the arguments that join one more replica: an unused command of the founder, or else a new one."""
+        for command in self._printed_commands(founder)[:-1]:
+            if command not in self._taken:
+                self._taken.append(command)
+                return command
+        return self.qd(founder, "token", "create", "--replica").split()[1:]
+
+    def _printed_commands(self, name: str) -> list[list[str]]:
+        return [line.split()[1:] for line in self.wait_said(name, " --node").splitlines() if "--token" in line]
 
     def form_cluster(self, names: Sequence[str]) -> None:
         """Found a cluster with the defaults on the first machine, and join the others as replicas."""
@@ -204,8 +217,8 @@ class Machines:
         self.join_commands(name)
 
     def join(self, name: str, founder: str, *options: str) -> None:
-        """Join a machine with the command that the founder has printed, and wait until its replica votes."""
-        self.type(name, *self.join_commands(founder)[0], *options)
+        """Join a machine with a command of the founder, and wait until its replica votes."""
+        self.type(name, *self.replica_command(founder), *options)
         self.wait_joined(name)
 
     def wait_joined(self, name: str) -> str:

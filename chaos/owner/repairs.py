@@ -211,7 +211,7 @@ class RepairPlayer:
             await cluster.stop(self._survivor)
             done = await self._type(on, line.replace("DIR", str(cluster.replica_dir(self._survivor))))
         elif line.startswith(JOIN):
-            done = await self._type(self._desk, f"token create{'' if on in cluster.replicas else ' --node'}")
+            done = await self._type(self._desk, f"token create --{'replica' if on in cluster.replicas else 'node'}")
             if token := re.search(r"--token (\S+)", done.stdout):
                 address = site.machines.hosts.address(self._desk)
                 done = await self._type(on, line.replace("ADDRESS", address).replace("TOKEN", token[1]))

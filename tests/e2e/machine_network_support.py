@@ -93,7 +93,7 @@ class Cluster:
         self.machines.wait_said("m1", " --node")
 
     def join(self, name: str, *words: str) -> None:
-        said = self.machines.qd("m1", "token", "create", *(["--node"] if "--node" in words else []))
+        said = self.machines.qd("m1", "token", "create", "--node" if "--node" in words else "--replica")
         command = next(line for line in said.splitlines() if "--token" in line).split()
         self.machines.type(name, *command[command.index("join") :], *words)
         if "--node" in words:

@@ -66,10 +66,10 @@ def join_replica(machines: Machines, name: str, command: str) -> None:
 def start_replicas(machines: Machines) -> str:
     """Create a cluster of three machines. Return the command that adds a machine without a replica."""
     machines.type_line("m1", "qd server")
-    as_replica, as_node = (" ".join(["qd", *words]) for words in machines.join_commands("m1"))
+    _, as_node = machines.join_commands("m1")
     for name in REPLICAS[1:]:
-        join_replica(machines, name, as_replica)
-    return as_node
+        join_replica(machines, name, " ".join(["qd", *machines.replica_command("m1")]))
+    return " ".join(["qd", *as_node])
 
 
 def wait_ready(machines: Machines, name: str, nodes: set[str]) -> None:

@@ -137,8 +137,9 @@ def test_a_node_of_the_image_backs_up_and_restores_a_volume(containers: Containe
 
 def test_three_replicas_and_an_agent_serve_on_when_a_replica_is_killed(containers: Containers) -> None:
     containers.start("r1", "server", "--no-node")
-    as_node, as_replica = containers.wait_said("r1", " --node")[1:], containers.wait_said("r1", "--token")[1:]
+    as_node = containers.wait_said("r1", " --node")[1:]
     for name in ("r2", "r3"):
+        as_replica = containers.execute("r1", "qd", "token", "create", "--replica").split()[1:]
         containers.start(name, *as_replica, "--no-node")
         containers.wait_said(name, "the replica votes")
     containers.start("n1", *as_node, privileged=True)

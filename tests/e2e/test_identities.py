@@ -139,7 +139,7 @@ def test_the_commands_for_a_stolen_machine_end_its_access_while_the_application_
         run(machines, "m1", "qd rollout status deployment/client --timeout 120s")
         wait_client_served(machines, "m2")
     assert not (data_of(machines, "m2") / "pki/ca.key").exists()
-    join_replica(machines, "m5", run(machines, "m1", "qd token create").strip() + " --name m3")
+    join_replica(machines, "m5", run(machines, "m1", "qd token create --replica").strip() + " --name m3")
     wait_ready(machines, "m5", {"m1", "m2", "m3", "m4"})
 
 
@@ -208,7 +208,7 @@ def test_two_machines_never_run_under_one_name(machines):
     machines.pull_plug("m3")
     shutil.rmtree(data_of(machines, "m3"))
     machines.link_up("m3")
-    join_replica(machines, "m3", run(machines, "m1", "qd token create").strip())
+    join_replica(machines, "m3", run(machines, "m1", "qd token create --replica").strip())
     revoked_ms = Revocations.load(data_of(machines, "m3") / "pki/ca.crt.revoked").generations[f"{MEMBER_PREFIX}m3"]
     time.sleep(max(0, revoked_ms / 1000 + _REVOKED_WITHIN_S - time.time()))  # a join can be quicker than that
     assert accepted(machines, old, ["m1"]) == {False}

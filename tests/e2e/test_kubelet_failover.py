@@ -18,10 +18,8 @@ def test_a_kubelet_follows_the_address_to_the_next_holder(tmp_path: Path) -> Non
     names = ["m1", "m2", "m3", "k1"]
     with machines_on(tmp_path, names, network=380) as machines, booted(machines, "k1", bridge=False) as k1:
         machines.type("m1", "server", "--no-node")
-        as_replica, _ = machines.join_commands("m1")
         for name in ("m2", "m3"):
-            machines.type(name, *as_replica, "--no-node")
-            machines.wait_joined(name)
+            machines.join(name, "m1", "--no-node")
         (tmp_path / "m3" / "pki" / "ca.key").unlink()  # this machine must ask another one for its certificate
         address = machines.hosts.address("m1") + "00"
         machines.qd("m1", "api-address", address)

@@ -47,17 +47,15 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         yield made
 
 
-def start(machines: Machines, *replicas: str, nodes: tuple[str, ...] = (), more: tuple[str, ...] = ()) -> list[str]:
-    """Create a cluster on m1, and let the other machines join. Return the command that adds a replica."""
+def start(machines: Machines, *replicas: str, nodes: tuple[str, ...] = (), more: tuple[str, ...] = ()) -> None:
+    """Create a cluster on m1, and let the other machines join."""
     machines.type("m1", "server", *more)
-    as_replica, as_node = machines.join_commands("m1")
+    _, as_node = machines.join_commands("m1")
     for name in replicas:
-        machines.type(name, *as_replica, *more)
-        machines.wait_joined(name)
+        machines.join(name, "m1", *more)
     for name in nodes:
         machines.type(name, *as_node, *more)
     wait_until(lambda: len(ready_nodes(machines, "m1")) == 1 + len(replicas) + len(nodes), PATIENCE_S)
-    return as_replica
 
 
 def ready_nodes(machines: Machines, name: str) -> set[str]:
@@ -94,7 +92,8 @@ def test_all_machines_get_new_addresses(machines: Machines) -> None:
 
 
 def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(machines: Machines) -> None:
-    as_replica = start(machines, "m2", "m3")
+    start(machines, "m2", "m3")
+    as_replica = machines.replica_command("m1")
     taken = machines.ask("m1", *machines.command("m1"), "api-address", machines.hosts.address("m4"))
     assert "is in use" in taken.stderr
     machines.qd("m1", "api-address", machines.hosts.address("m1") + "00")
@@ -177,7 +176,8 @@ def test_uninstall_leaves_each_machine_as_it_was(machines: Machines) -> None:
 @pytest.mark.needs("etcd", "etcd-server")
 def test_machines_join_leave_and_keep_their_address_on_either_store(machines: Machines) -> None:
     machines.store, address = "etcd", machines.hosts.free_address()
-    as_replica = start(machines, "m2", "m3")
+    start(machines, "m2", "m3")
+    as_replica = machines.replica_command("m1")
     machines.qd("m2", "address", "add", address)
     machines.qd("m1", "member", "remove", "m3")
     assert "removed from the cluster" in machines.wait_ended("m3")[1]

@@ -208,6 +208,6 @@ def test_a_running_cluster_replaces_its_authority_and_refuses_the_old_administra
     write(machines, str(data_of(machines, "m2") / "kubeconfig"), "m2", "restarted")
     check_cluster({"before", "step-1", "step-2", "step-3", "step-4", "restarted"})
 
-    printed = run(machines, "m3", "qd token create")
+    printed = run(machines, "m3", "qd token create --replica")
     join_replica(machines, "m5", next(line for line in printed.splitlines() if "--token" in line).strip())
     wait_ready(machines, "m5", {*everybody, "m5"})

@@ -26,10 +26,8 @@ def test_pods_outlive_a_slow_restart_of_the_leaders_machine_and_refused_settings
 
     with machines_on(tmp_path, NAMES, network=459) as machines:
         machines.type("m1", "server")
-        as_replica, _ = machines.join_commands("m1")
         for name in NAMES[1:]:
-            machines.type(name, *as_replica)
-            machines.wait_joined(name)
+            machines.join(name, "m1")
         wait_until(lambda: machines.qd("m1", "get", "nodes").count(" Ready") == len(NAMES), PATIENCE_S)
         machines.qd("m1", "apply", "-f", str(WEB))
         machines.qd("m1", "rollout", "status", "deployment/web")

@@ -43,14 +43,12 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
     old = release(machines.folder / "old")
     machines.install("m1", old)
     machines.type("m1", "server")
-    joining = next(line for line in machines.wait_said("m1", " --node").splitlines() if "--token" in line)
     new = release(machines.folder / "new", old)
     # The last machine joins with the new release. Upgrading one follower is enough, because a second upgrade would show
     # nothing new.
     for name, installed in (("m2", old), ("m3", new)):
         machines.install(name, installed)
-        machines.type(name, *joining.split()[1:], "--no-node")
-        machines.wait_joined(name)
+        machines.join(name, "m1", "--no-node")
     endpoint = f"{machines.hosts.address('m1')}:7410"
     admin = pki_of(machines.folder / "m1").admin
     (machines.folder / "pods.yaml").write_text(_PODS)

@@ -23,12 +23,12 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 def test_three_replicas_and_a_node_join_and_serve_on_when_the_first_machine_dies(machines: Machines) -> None:
     machines.type("m1", "server")
     as_node = next(line for line in machines.wait_said("m1", " --node").splitlines() if line.endswith(" --node"))
-    as_replica = next(line for line in machines.wait_said("m1", " --node").splitlines() if "--token" in line)
+    as_replica = machines.replica_command("m1")
     machines.install("m4", release(machines.folder / "earlier"))
     machines.type("m4", *as_node.split()[1:])
-    machines.type("m2", *as_replica.split()[1:])
+    machines.type("m2", *as_replica)
     assert "survives the loss of none" in machines.wait_said("m2", "the replica votes")
-    machines.type("m3", *as_replica.split()[1:])
+    machines.type("m3", *machines.replica_command("m1"))
     assert "survives the loss of 1" in machines.wait_said("m3", "the replica votes")
     machines.qd("m1", "apply", "-f", str(WEB))
     machines.qd("m1", "rollout", "status", "deployment/web", "--timeout", "100s")
@@ -47,7 +47,7 @@ def test_three_replicas_and_a_node_join_and_serve_on_when_the_first_machine_dies
 
     # A killed command leaves its processes running. The same command takes them over, and does not join again.
     machines.kill_command("m2")
-    machines.type("m2", *as_replica.split()[1:])
+    machines.type("m2", *as_replica)
     machines.wait_said("m2", "runs: a replica and a node")
 
     # The node has an earlier release. The upgrade replaces the release within the same process.

@@ -159,8 +159,7 @@ def test_waiting_clients_are_reset_when_the_holder_and_their_pod_lose_power(mach
     address = machines.hosts.free_address()
     machines.type("m1", "server", "--proxy-mode", mode)
     for name in REPLICAS[1:]:
-        machines.type(name, *machines.join_commands("m1")[0])
-        machines.wait_joined(name)
+        machines.join(name, "m1")
     machines.qd("m1", "api-address", address)
     apply(machines, *(pod("web", name) for name in REPLICAS), service("web"), INGRESS)
     for port in (8000, 80):

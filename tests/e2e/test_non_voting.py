@@ -33,9 +33,8 @@ def test_the_api_address_spreads_clients_over_non_voting_replicas_and_writes_do_
     machines: Machines,
 ) -> None:
     machines.type("m1", "server", "--no-node")
-    as_replica, _ = machines.join_commands("m1")
     for name in ("m2", "m3"):
-        machines.type(name, *as_replica, "--no-node", "--non-voting")
+        machines.type(name, *machines.replica_command("m1"), "--no-node", "--non-voting")
         machines.wait_said(name, "does not vote")
     members = json.loads(machines.qd("m2", "member", "list", "-o", "json"))
     assert [member["role"] for member in members] == ["leader", "learner", "learner"]

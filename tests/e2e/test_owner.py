@@ -116,7 +116,7 @@ def test_expelled_machines_stop_their_pods_and_return_with_their_volumes(machine
     machines.link_up("m3")
     code, said = machines.wait_ended("m3")
     assert (code, "has missed `qd certs rotate`" in said, len(writers())) == (4, True, 1)
-    machines.type_line("m3", run(machines, "m1", "qd token create").strip())
+    machines.type_line("m3", run(machines, "m1", "qd token create --replica").strip())
     wait_until(lambda: starts_on(machines, "m3") == 2, PATIENCE_S)
     wait_ready(machines, "m3", everybody)
 
@@ -124,7 +124,7 @@ def test_expelled_machines_stop_their_pods_and_return_with_their_volumes(machine
 def test_restores_name_the_returning_bindings_and_revive_no_token(machines):
     machines.type_line("m1", "qd server")
     machines.join_commands("m1")
-    join_replica(machines, "m2", line := run(machines, "m1", "qd token create").strip())
+    join_replica(machines, "m2", line := run(machines, "m1", "qd token create --replica").strip())
     start_writer(machines, "m2")
     assert "CA's key" in attempt(machines, "m2", "qd certs issue user bob --role edit -n default").stderr
     assert "Did you mean bob?" in attempt(machines, "m1", "qd certs revoke bobb").stderr
@@ -144,7 +144,7 @@ def test_restores_name_the_returning_bindings_and_revive_no_token(machines):
     run(machines, "m3", restore)
     assert "@m3 restored the state" in run(machines, "m3", "qd timeline")
     assert "was revoked" in attempt(machines, "m4", line.replace(*map(machines.hosts.address, ("m1", "m3")))).stderr
-    line = run(machines, "m3", "qd token create").strip()
+    line = run(machines, "m3", "qd token create --replica").strip()
     assert "add --rejoin" in attempt(machines, "m2", line).stderr
     machines.stop("m2")
     machines.type_line("m2", f"{line} --rejoin")

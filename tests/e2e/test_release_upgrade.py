@@ -160,9 +160,8 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
     for name in ALL:
         machines.pip_install(name, old)
     machines.type("m1", "server", "--proxy-mode", proxy_mode)
-    join, _ = machines.join_commands("m1")
     for name in ALL[1:]:
-        machines.type(name, *join, *(() if name in NODES else ("--no-node",)))
+        machines.type(name, *machines.replica_command("m1"), *(() if name in NODES else ("--no-node",)))
         machines.wait_said(name, "the replica votes")
     (machines.folder / "web.yaml").write_text("".join(POD.replace("NODE", node) for node in NODES) + SERVICE)
     machines.qd("m1", "apply", "-f", str(machines.folder / "web.yaml"))

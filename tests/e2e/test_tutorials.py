@@ -104,7 +104,7 @@ def type_on_machine(machines: Machines, name: str, command: str) -> None:
         machines.run(name, *machines.as_own_host(name, command))
         return
     if "TOKEN" in command:
-        printed, _ = machines.join_commands("m1")
+        printed = machines.replica_command("m1")
         command = command.replace("TOKEN", printed[printed.index("--token") + 1])
     machines.type_line(name, command.removesuffix(" --install"))
     machines.wait_said(name, "the replica votes" if " join " in command else " --node")

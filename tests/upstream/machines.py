@@ -152,7 +152,7 @@ def _start_with_agents(cluster: MachineCluster, *options: str) -> None:
     for name in others:
         machines.join(name, first, *options)
     if SPARED in cluster.names:
-        machines.type(SPARED, *machines.join_commands(first)[0], "--no-node", "--non-voting")
+        machines.type(SPARED, *machines.replica_command(first), "--no-node", "--non-voting")
         machines.wait_said(SPARED, "runs")
     machines.qd(first, "address", "api", cluster.address)
 
