@@ -117,6 +117,13 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
     "--cloud-provider", envvar="QUARTERDECK_CLOUD_PROVIDER", help="local, or MODULE:CLASS (docs/operating/cloud.md)."
 )
 @click.option("--cloud-config", type=_FILE, envvar="QUARTERDECK_CLOUD_CONFIG", help="The provider's settings.")
+@click.option(
+    "--local-folder",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    envvar="QUARTERDECK_LOCAL_FOLDER",
+    hidden=True,
+    help="The folder of the local cluster that this replica belongs to.",
+)
 @_setting(
     "--controllers",
     envvar="QUARTERDECK_CONTROLLERS",
@@ -193,6 +200,7 @@ def main(
     audit_log_maxage: int,
     cloud_provider: str,
     cloud_config: Path | None,
+    local_folder: Path | None,
     controllers: str,
     disable_admission_plugins: str,
     scheduler: bool,
@@ -278,6 +286,7 @@ def main(
             audit=audit,
             cloud_provider=cloud_provider,
             cloud_config=cloud_config,
+            local_folder=local_folder,
             controllers=controllers,
             disable_admission_plugins=disable_admission_plugins,
             scheduler=scheduler,

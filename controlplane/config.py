@@ -123,6 +123,8 @@ class ReplicaConfig:
         cloud_provider: the provider whose controllers run while this replica leads: ``local`` or ``MODULE:CLASS``.
             Empty: none. Must be the same on all replicas.
         cloud_config: the provider's configuration file.
+        local_folder: the folder of a local cluster, which records whether anybody but its owner has access. None: the
+            replica belongs to a machine or a manual setup.
         controllers: the controllers that run, in the format of kube-controller-manager's flag.
         disable_admission_plugins: the admission plugins that do not run, in the format of kube-apiserver's flag.
         scheduler: whether the built-in scheduler assigns pods to nodes.
@@ -171,6 +173,7 @@ class ReplicaConfig:
     store_lease_s: int = LEASE_TTL_S
     private_metrics: bool = False
     shutdown_grace_ms: int = 0
+    local_folder: Path | None = None
 
     @property
     def me(self) -> MemberConfig:
