@@ -10,6 +10,7 @@ import copy
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from controlplane.api import lifecycle
@@ -89,6 +90,7 @@ class ApiServer:
         access: how callers are authenticated and authorized. None: as in every cluster.
         disabled_plugins: the admission plugins that do not run; see ``admission.chain``.
         flow: the flow control of the replica, which its other APIs share. None: a new one.
+        local_folder: the folder of a local cluster; see ``admission.newcomers``.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class ApiServer:
         access: AccessSettings | None = None,
         disabled_plugins: Collection[str] = (),
         flow: FlowControl | None = None,
+        local_folder: Path | None = None,
     ) -> None:
         self._kv = kv
         self._clock = clock or SystemClock()
@@ -118,7 +121,7 @@ class ApiServer:
         self.access = Access(self, self.store, kinds, self._clock, tokens, certificates=certificates, settings=access)
         self.admission = Admission(self.store, kinds, self._clock, rand, disabled_plugins)
         self.admission.policies.why = self.access.why
-        self.chain = AdmissionChain(self.store, kinds, self.access, self._clock, rand, disabled_plugins)
+        self.chain = AdmissionChain(self.store, kinds, self.access, self._clock, rand, disabled_plugins, local_folder)
         self.limits, self.priorities = self.chain.limits, self.chain.priorities
         self._writes = Writes(self.store, self.addresses, self.admission, self.chain, self._clock, rand)
         self.on_write = self._writes.on_write

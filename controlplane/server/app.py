@@ -301,6 +301,7 @@ class App:
             access=None if self._stand_in is None else self._stand_in.access,
             disabled_plugins=parse_plugins(self._config.disable_admission_plugins),
             flow=self.flow,
+            local_folder=self._config.local_folder,
         )
         self.api.access.tokens.keys.revocations = self._revocations
         self.api.store.before_write = self._keys.before_write

@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from controlplane.api.access.gate import Access
@@ -63,6 +64,7 @@ class AdmissionChain:
         clock: Clock,
         rand: Rand,
         disabled: Collection[str] = (),
+        local_folder: Path | None = None,
     ) -> None:
         self._store, self._kinds, self._access = store, kinds, access
         self.earlier_rules = EarlierRules(store, kinds)
