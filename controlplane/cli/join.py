@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -41,6 +42,7 @@ from controlplane.machine.newcomer import (
     JoinIntent,
     ask_replicas,
     entrance_at,
+    forget_join_secret,
     verify_machine,
 )
 from controlplane.machine.newcomer import join as ask_to_join
@@ -54,15 +56,15 @@ from controlplane.machine.unit import check_unit, install, is_installed, is_run_
 
 __all__ = ["continue_as", "join", "survives"]
 
+_TOKEN_VARIABLE: Final = "QD_JOIN_TOKEN"  # noqa: S105 - the name of a variable
+
 
 @click.command()
 @click.argument("where", required=False, metavar="ADDRESS")
 @click.option(
-    "--token", envvar="QD_JOIN_TOKEN", show_envvar=True, help="The token that `qd server` or `qd token create` prints."
+    "--token", envvar=_TOKEN_VARIABLE, show_envvar=True, help="The token that `qd server` or `qd token create` prints."
 )
-@click.option(
-    "--token-file", metavar="FILE", help="A file with the token, or - for standard input. Other users can see --token."
-)
+@click.option("--token-file", metavar="FILE", help="A file with the token, or - for standard input.")
 @click.option("--node/--no-node", "only", default=None, help="Run only a node, or only the control plane, not both.")
 @click.option("--kubelet", is_flag=True, help="Run only the pod network, for a kubelet that joins afterwards.")
 @click.option(
@@ -116,8 +118,12 @@ async def join(
     if installs:
         check_unit(folder)
     shown = _token_of(token, token_file)
+    os.environ.pop(_TOKEN_VARIABLE, None)  # the replica and the agent would inherit it
     if rejoin and (where is None or shown is None):
-        raise ConfigError("--rejoin needs ADDRESS and --token: run `qd token create` on a machine of the cluster")
+        raise ConfigError(
+            "--rejoin needs ADDRESS and --token: run `qd token create` on a machine of the cluster, with --replica for "
+            "a replica"
+        )
     log_what_matters()
     if not rejoin:
         await end_if_duplicate(folder)
@@ -232,6 +238,7 @@ async def _join(
     if warning := check_tunnel(folder, machine.address, split_address(met.entrance)[0]):
         err.print(f"warning: {warning}")
     machine = await ask_to_join(met, token, machine, folder, rand=SystemRand(), intent=intent)
+    forget_join_secret(folder)
     err.print(f"{met.entrance} accepted this machine as {machine.name}")
     return machine
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import click
 
+from controlplane.base.hidden_arguments import hide_secrets
 from controlplane.base.whole_writes import buffer_stdout
 from controlplane.cli.lazy import LazyGroup
 from controlplane.cli.options import offer_namespaces
@@ -181,6 +182,7 @@ def main() -> None:
     The process exits as soon as its command has ended. A normal shutdown of the interpreter would take a sixth of the
     time of a short command.
     """
+    arguments = hide_secrets()
     code = 0
     buffer_stdout()
     _speak_utf8()
@@ -189,7 +191,7 @@ def main() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         try:
-            cli(prog_name="qd")
+            cli(arguments, prog_name="qd")
         except SystemExit as end:
             if not isinstance(end.code, int | None):
                 raise  # the code is a text to print

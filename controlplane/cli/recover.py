@@ -78,9 +78,9 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
     note_offline(decided.chosen.data_dir, action, SystemClock().wall_ms())
     click.echo(f"\nDone. The original data of {decided.chosen.data_dir} is in {backup}")
     click.echo(
-        f"Start {decided.chosen.name} as before. Then add the others again: on machines with `qd token create` and "
-        "`qd join`, where --rejoin keeps a surviving machine's volumes; elsewhere with `qd member add` and empty data "
-        "directories. For a local cluster, `qd local up` does both."
+        f"Start {decided.chosen.name} as before. Then add the others again: on machines with `qd token create "
+        "--replica` and `qd join`, where --rejoin keeps a surviving machine's volumes; elsewhere with `qd member add` "
+        "and empty data directories. For a local cluster, `qd local up` does both."
     )
 
 

@@ -8,7 +8,6 @@ import json
 import logging
 import os
 import signal
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
@@ -84,7 +83,6 @@ from controlplane.transport.tls import Reloader
 __all__ = [
     "end_if_duplicate",
     "greet",
-    "hint_at_token_file",
     "join_command",
     "join_introduction",
     "log_what_matters",
@@ -469,7 +467,7 @@ def _change_access(folder: Path, store: dict[str, Any]) -> None:
 
 async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> None:
     if not install(folder, err.print) or not founded:
-        err.print("to add other machines, run: qd token create")
+        err.print("to add other machines, run: qd token create, with --replica for a control-plane machine")
         return
     cluster = ClusterClient(machine.client, Reloader(pki_of(folder).admin), clock=SystemClock(), rand=SystemRand())
     try:
@@ -507,17 +505,9 @@ async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: P
     err.print(join_introduction(machine))
     authorities = pki_of(folder).ca.read_bytes()
     flag = " --install" if is_installed(folder) else ""
-    for role in (REPLICA, NODE):
+    for role in (REPLICA, REPLICA, NODE):
         token = await cluster.tokens.create(authorities, (role,))
         click.echo(f"{join_command(machine.entrance, str(token), role)}{flag}")
-    hint_at_token_file()
-
-
-def hint_at_token_file() -> None:
-    """Say how a token stays out of the command line. Scripts search the output for ``--token``, so only a terminal
-    gets the hint."""
-    if sys.stderr.isatty():
-        err.print("other users can see a command line: to hide the token, use --token-file FILE, or - to paste it")
 
 
 def join_introduction(machine: MachineSettings) -> str:
@@ -534,7 +524,10 @@ def join_introduction(machine: MachineSettings) -> str:
             "pods here have loopback addresses, which other machines cannot reach. To change this, start a new "
             f"cluster as root\n{told}"
         )
-    return f"{told}, valid for 24 hours (later: qd token create):"
+    return (
+        f"{told}, valid for 24 hours (later: qd token create)\nthe first two add one control-plane replica each, and "
+        "the last one adds any number of plain nodes:"
+    )
 
 
 def join_command(entrance: str, token: str, role: str) -> str:

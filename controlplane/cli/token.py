@@ -16,7 +16,7 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
-from controlplane.cli.server import hint_at_token_file, join_command
+from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
@@ -50,14 +50,9 @@ async def _kubelet_tokens(settings: CliSettings) -> AsyncIterator[KubeletTokens]
 
 
 @token.command()
+@click.option("--node", "role", flag_value=NODE, default=NODE, help="For machines that only run a node (the default).")
 @click.option(
-    "--replica", "role", flag_value=REPLICA, default=REPLICA, help="For a control-plane machine (the default)."
-)
-@click.option(
-    "--node",
-    "role",
-    flag_value=NODE,
-    help="For a machine that only runs a node. It never receives the CA's key.",
+    "--replica", "role", flag_value=REPLICA, help="For one control-plane machine, which receives the CA's key."
 )
 @click.option("--kubelet", "role", flag_value=_KUBELET, help="For a machine with Kubernetes' kubelet (`kubeadm join`).")
 @click.option(
@@ -83,7 +78,6 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
         # Without a service, the new machine would end with its user's session.
         flag = " --install" if is_installed(settings.folder or default_folder()) else ""
         click.echo(f"{await _qd_join(settings, authorities, role, ttl_s)}{flag}")
-        hint_at_token_file()
         return
     endpoint = await _endpoint_for_kubelets(settings)
     async with _kubelet_tokens(settings) as tokens:
@@ -96,7 +90,7 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
         )
     click.echo(kubeadm)
     if sys.stderr.isatty():
-        err.print("other users can see a command line: to hide tokens, use qd join --token-file, kubeadm join --config")
+        err.print("other users can see kubeadm's command line: to hide the token, use kubeadm join --config")
 
 
 async def _qd_join(settings: CliSettings, authorities: bytes, role: str, ttl_s: float) -> str:

@@ -157,8 +157,8 @@ def _why_silent(
             "client port",
         )
     remedy = (
-        f"{_RESTART}, or check its network. If its data is lost or damaged, run `qd token create`, and on {name} "
-        "`qd join ADDRESS --token TOKEN --rejoin`; in a manual setup, use `qd member remove` and `add`"
+        f"{_RESTART}, or check its network. If its data is lost or damaged, run `qd token create --replica`, and on "
+        f"{name} `qd join ADDRESS --token TOKEN --rejoin`; in a manual setup, use `qd member remove` and `add`"
     )
     return ClusterFinding("replica_down", effect, remedy, about, "does not answer")
 

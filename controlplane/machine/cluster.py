@@ -32,7 +32,7 @@ from controlplane.machine.maintenance_lock import LockHeldError, MaintenanceErro
 from controlplane.machine.movable.stored import load_addresses
 from controlplane.machine.names import PREFIX, claim, release
 from controlplane.machine.polled_keys import PolledKeys
-from controlplane.machine.revoking import join_tokens, load_revocations, names_of_machine, revoke_names
+from controlplane.machine.revoking import join_tokens, load_revocations, names_of_machine, revoke_names, use_token
 from controlplane.machine.tokens import JoinToken, StoredToken
 from controlplane.machine.volumes import describe_volumes_on
 from controlplane.pb.etcd import rpc_pb2
@@ -81,6 +81,10 @@ class JoinableCluster(Protocol):
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         """Return the stored record of a token, or None if the token is invalid or has expired."""
+        ...
+
+    async def use_token(self, token_id: str, machine: str) -> bool:
+        """Reserve a replica's token for the machine with this digest. Return False if another machine has it."""
         ...
 
     async def replicas(self) -> Sequence[JoinedReplica]:
@@ -163,6 +167,9 @@ class ClusterClient:
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         return await self.tokens.check(token)
+
+    async def use_token(self, token_id: str, machine: str) -> bool:
+        return await use_token(self._etcd, self._admin, token_id, machine)
 
     async def replicas(self) -> Sequence[JoinedReplica]:
         return [JoinedReplica.of(one) for one in await self._members.members()]

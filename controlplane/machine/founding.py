@@ -11,7 +11,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import revocation_keys, write_private, write_public
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import JOIN_TOKENS, Revocations
+from controlplane.base.revocations import JOIN_TOKENS, Revocations, token_name
 from controlplane.config import DEFAULTS
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.machine.backups import REVOKED_FILE, ClusterKeys
@@ -22,6 +22,7 @@ from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import AGENT, check_ports, processes_of
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
+from controlplane.machine.tokens import PREFIX, REPLICA, StoredToken
 from controlplane.raft.config import MemberConfig
 
 if TYPE_CHECKING:
@@ -111,6 +112,9 @@ def restore(
         for one in installation.keys.values() if installation else contents(snapshot):  # the keys may be older
             if one.key in stored:
                 Revocations.decode(one.value, f"the key {one.key.decode()}").add_to(pki.revoked_names)
+            token = StoredToken.decode(one.key, one.value) if one.key.startswith(PREFIX) else None
+            if token is not None and REPLICA in token.allows:  # it may have been used after the backup
+                Revocations({token_name(token.revocable_as): 1}).add_to(pki.revoked_names)
         pki.issue(ADMIN)
     else:  # the join tokens name the old CA
         (keys.revocations | Revocations({JOIN_TOKENS: SystemClock().wall_ms()})).add_to(pki.revoked_names)

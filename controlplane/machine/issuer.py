@@ -31,7 +31,7 @@ from controlplane.machine.rotation import RETIRED_FILE, Rotation, follow_rotatio
 from controlplane.machine.running import served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.succession import load_proofs
-from controlplane.machine.tokens import NODE, JoinToken, StoredToken, authority_digest
+from controlplane.machine.tokens import NODE, REPLICA, JoinToken, StoredToken, authority_digest
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.transport.tls import Reloader
 
@@ -64,8 +64,8 @@ class CertificateIssuer:
         found = await self._cluster.known(token)
         if found is None:
             raise RefusedError(
-                "the token has expired or was revoked; make a new one with `qd token create` on a machine with a "
-                "replica"
+                f"the token has expired or was revoked{', or was used' if role == REPLICA else ''}; make a new one "
+                f"with `qd token create --{role}` on a machine with a replica"
             )
         if role not in found.allows:
             hint = "add --node, or make" if found.allows == (NODE,) else "make"

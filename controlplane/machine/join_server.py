@@ -17,13 +17,14 @@ follow them, and repeats them in its second request. So a machine that is refuse
 
 The data comes from the cluster's own API (``cluster``): tokens, members and nodes. A new replica is added as a learner,
 and the leader promotes it when it has caught up, unless it is non-voting. A new replica also gets the authority's key,
-because it must be able to admit other machines. A new node gets a certificate and its private key. Both are created
-here, because a machine with the authority's key could create them anyway.
+because it must be able to admit other machines, so its join uses up its token. A new node gets a certificate and its
+private key. Both are created here, because a machine with the authority's key could create them anyway.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import os
 import socket
@@ -75,7 +76,8 @@ _WORD_CHARS_MAX: Final = 64
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
     """The request of a new machine. ``word`` is what the machine's ports answer while it joins. ``follows``
-    contains the settings that the machine has checked. ``build`` is empty up to release 0.9.0."""
+    contains the settings that the machine has checked. ``build`` is empty up to release 0.9.0. ``secret``
+    stays the same when a machine repeats an unfinished join."""
 
     machine: MachineSettings
     token: JoinToken
@@ -83,6 +85,7 @@ class JoinRequest:
     follows: object = None
     build: str = ""
     intent: JoinIntent = JoinIntent.NEW
+    secret: str = ""
 
     @classmethod
     def read(cls, raw: Any) -> Self:
@@ -105,11 +108,16 @@ class JoinRequest:
         why = why_too_old(machine.name, build) if "intent" in raw else refusal(machine.name, "0.7.0 or earlier")
         if why:
             raise RefusedError(f"{why}. For a new machine, it is enough to install the cluster's release on it")
-        return cls(machine, token, word, raw.get("follows"), build, intent)
+        return cls(machine, token, word, raw.get("follows"), build, intent, str(raw.get("secret", "")))
 
     @property
     def role(self) -> str:
         return REPLICA if self.machine.replica else NODE
+
+    @property
+    def digest(self) -> str:
+        """Identifies the machine in the record of its token."""
+        return hashlib.sha256(f"{self.machine.name}/{self.secret}".encode()).hexdigest()
 
 
 class JoinServer:
@@ -201,6 +209,8 @@ class JoinServer:
         self._asking += 1
         try:
             token = await self._issuer.check_token(newcomer.token, newcomer.role)
+            if not token.admits(newcomer.digest):
+                raise _used_up(token)
             self._issuer.check_authority()
             _check_build(newcomer, replaces=await self._check_consent(newcomer, token))
             if newcomer.follows != self._settings():
@@ -216,6 +226,7 @@ class JoinServer:
             _check_build(newcomer, replaces=replaces)
             if machine.replica:
                 await self._check_api_address(machine)
+                await self._use(token, newcomer)
             if replaces or await self._cluster.is_being_removed(machine.name):
                 log.warning("event=machine_replaced machine=%s token=%s", machine.name, newcomer.token.id)
                 await self._cluster.remove_machine(machine.name, token.id, keeps_node=newcomer.intent.has_data)
@@ -237,6 +248,12 @@ class JoinServer:
             }
         finally:
             self._asking -= 1
+
+    async def _use(self, token: StoredToken, newcomer: JoinRequest) -> None:
+        if not newcomer.secret:
+            raise RefusedError("invalid request; `qd join` must be of the same release", 400)
+        if not await self._cluster.use_token(token.id, newcomer.digest):
+            raise _used_up(token)
 
     def _settings(self) -> dict[str, Any]:
         own = self._machine
@@ -374,6 +391,14 @@ def _check_build(newcomer: JoinRequest, *, replaces: bool) -> None:
             f"`qd join` of 0.9.0 or earlier can only add a new node to this cluster, so nothing was changed. Install "
             f"the cluster's release on {newcomer.machine.name}, which is {version()}, and join again"
         )
+
+
+def _used_up(token: StoredToken) -> RefusedError:
+    why = "is from release 0.9.0 or earlier, so it may have been used" if token.used_by is None else "was used already"
+    return RefusedError(
+        f"a replica's token admits one machine, and this token {why}; make a new one with `qd token create --replica` "
+        "on a machine with a replica"
+    )
 
 
 def _taken(name: str, removal: str = "") -> RefusedError:

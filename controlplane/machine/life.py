@@ -189,7 +189,7 @@ async def search_peers(running: MachineProcesses, machine: MachineSettings, cloc
 
 def _why_alone(restored_at: str | None) -> str:
     """Say what to do about a replica that finds no peers."""
-    rejoin = "--token TOKEN --rejoin` here, with a token of `qd token create`; that keeps the pods and volumes"
+    rejoin = "--token TOKEN --rejoin` here, with a token of `qd token create --replica`; that keeps pods and volumes"
     if restored_at is not None:
         return f"the cluster was restored, so this replica is outdated: run `qd join {restored_at} {rejoin}"
     return (

@@ -59,6 +59,7 @@ __all__ = [
     "ask_replicas",
     "check_admission",
     "entrance_at",
+    "forget_join_secret",
     "holder_at",
     "identify",
     "join",
@@ -74,6 +75,8 @@ MOUNT_ADVICE: Final = (
     "If its data disk is not mounted, mount it, and run `qd server`. If its data is in another folder, add --data-dir. "
     "Only if its data is lost, add --replace"
 )
+#: The file that lets a machine repeat an unfinished join with a replica's token, which that join has used up.
+_SECRET_FILE: Final = "join-secret"  # noqa: S105 - the name of a file
 _CONNECT_S: Final = 5.0
 #: A membership change may have to wait for an earlier one.
 _ANSWER_S: Final = 60.0
@@ -149,7 +152,7 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
     if not same:
         raise JoinError(
             f"the token does not belong to the cluster at {entrance}, or this cluster has replaced its CA "
-            "since. Make a new token there: qd token create"
+            "since. Make a new token there: qd token create, with --replica for a replica"
         )
     behind_ms = now_ms - clock.wall_ms()
     if abs(behind_ms) > _SKEW_MS_MAX:
@@ -175,11 +178,18 @@ async def _build_beside(entrance: str) -> str:
     )
 
 
-def _request(token: JoinToken, machine: MachineSettings, intent: JoinIntent, word: str) -> dict[str, Any]:
+def forget_join_secret(folder: Path) -> None:
+    """Mark a join as finished. From then on, not even this machine can use its replica's token again."""
+    (folder / _SECRET_FILE).unlink(missing_ok=True)
+
+
+def _request(token: JoinToken, machine: MachineSettings, folder: Path, intent: JoinIntent, word: str) -> dict[str, Any]:
+    secret = folder / _SECRET_FILE
     return {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
         "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
         "knows_etcd": True, "knows_revocations": True, "intent": intent, "build": version(),
+        "secret": secret.read_text() if secret.exists() else "",
     }  # fmt: skip
 
 
@@ -190,9 +200,11 @@ def _check_settings(machine: MachineSettings, answer: Mapping[str, Any], host: H
         check_pod_range(following, host)
 
 
-async def check_admission(met: TrustedMachine, token: JoinToken, machine: MachineSettings, intent: JoinIntent) -> None:
+async def check_admission(
+    met: TrustedMachine, token: JoinToken, machine: MachineSettings, folder: Path, intent: JoinIntent
+) -> None:
     """Send only the first request of :func:`join`, which changes nothing and needs no ports. Raises like it."""
-    request = _request(token, machine, intent, "unused")
+    request = _request(token, machine, folder, intent, "unused")
     answer = await _ask(met.entrance, _of_authority(met.authorities), "POST /v1/join", request)
     _check_settings(machine, answer, HostFacts.inspect())
 
@@ -209,7 +221,8 @@ async def join(
     before_saving: Callable[[], None] = lambda: None,
 ) -> MachineSettings:
     """Join the cluster. When this returns, the machine's certificates are in the folder. Return the machine's complete
-    settings. ``before_saving`` is called between the cluster's consent and the first change of the folder.
+    settings. ``before_saving`` is called between the cluster's consent and the first change of the machine's data.
+    Call :func:`forget_join_secret` when the join need not be repeated any more.
 
     Raises:
         JoinError: the cluster refuses, or cannot reach this machine.
@@ -217,12 +230,15 @@ async def join(
             written.
     """
     word = rand.token(16).hex()
-    request = _request(token, machine, intent, word)
+    request = _request(token, machine, folder, intent, word)
     async with _answering(machine, word.encode()):
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
         answer = await ask(request)
         if "settings" in answer:  # an older release admits the machine at once
             _check_settings(machine, answer, host or HostFacts.inspect())
+            if machine.replica and not request["secret"]:
+                request["secret"] = rand.token(16).hex()
+                write_private(folder / _SECRET_FILE, request["secret"].encode())
             answer = await ask({**request, "follows": answer["settings"]})
     if answer.get("replaces") and not intent.has_data:
         log.warning("event=former_machine_removed name=%s reason=this machine has its name and address", machine.name)

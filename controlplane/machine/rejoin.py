@@ -39,6 +39,7 @@ from controlplane.machine.newcomer import (
     TrustedMachine,
     ask_anonymously,
     check_admission,
+    forget_join_secret,
     identify,
     join,
     renew,
@@ -110,7 +111,7 @@ async def readmit(
         if not machine.replica and not is_removed(folder) and is_related:
             await _renew_node(folder, machine, met, token, say)
         return False
-    await check_admission(met, token, machine, intent)
+    await check_admission(met, token, machine, folder, intent)
     saved = MachineSettings.load(folder) or machine
     keeps_pods = is_related and not is_removed(folder) and machine.node and saved.kubelet == machine.kubelet
     if keeps_pods:
@@ -136,6 +137,7 @@ async def readmit(
         forget_duplicate(folder / "node")
         forget_removal(folder)
         write_public(used, token.id.encode())
+        forget_join_secret(folder)
     say(f"{met.entrance} accepted this machine as {machine.name} again")
     for note in volumes_in(folder / "node"):
         say(f"it keeps {note}")

@@ -24,8 +24,8 @@ _MARK: Final = "removed"
 def return_advice(*, replica: bool) -> str:
     """Say how a machine returns that its cluster no longer accepts."""
     return (
-        f"run `qd token create{'' if replica else ' --node'}` on a control-plane machine of the cluster, and then "
-        "`qd join ADDRESS --token TOKEN` here, which keeps this machine's volumes"
+        f"run `qd token create --{'replica' if replica else 'node'}` on a control-plane machine of the cluster, and "
+        "then `qd join ADDRESS --token TOKEN` here, which keeps this machine's volumes"
     )
 
 

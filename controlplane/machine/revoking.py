@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ from controlplane.kube.kinds import info_named
 from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.kubeadm import KubeletTokens
 from controlplane.machine.names import NameKeys, unchanged
-from controlplane.machine.tokens import JoinTokens, StoredToken, done
+from controlplane.machine.tokens import PREFIX, JoinTokens, StoredToken, done
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.transport.tls import Reloader, revoked_names_of
 
@@ -29,6 +30,7 @@ __all__ = [
     "revoke_names",
     "revoke_tokens",
     "store_revocations",
+    "use_token",
     "valid_tokens",
 ]
 
@@ -81,18 +83,37 @@ def join_tokens(admin: ClusterAdmin) -> JoinTokens:
 
 
 async def valid_tokens(admin: ClusterAdmin) -> tuple[list[StoredToken], list[BootstrapToken]]:
-    """Return the join tokens of machines and of kubelets. Raises ApiError and ConfigError."""
+    """Return the tokens with which further machines and kubelets can join. Raises ApiError and ConfigError."""
+    of_machines = [one for one in await join_tokens(admin).all() if one.admits("")]
     of_kubelets = KubeletTokens(admin.api, clock=admin.clock, rand=admin.rand)
-    return await join_tokens(admin).all(), await of_kubelets.all(await load_revocations(admin.store, admin.tls))
+    return of_machines, await of_kubelets.all(await load_revocations(admin.store, admin.tls))
+
+
+async def use_token(client: NameKeys, tls: Reloader, token_id: str, machine: str) -> bool:
+    """Reserve a replica's token for the machine with this digest. Return False if another machine has used the token,
+    or if it was deleted. Raises ApiError and ConfigError.
+
+    Invariant: this returns True for at most one machine. One transaction chooses that machine. Then the unused token
+    is revoked, so neither a restore nor release 0.9.0 accepts it again. The same machine can repeat both steps.
+    """
+    key = PREFIX + token_id.encode()
+    while True:
+        found = await client.get(key)
+        if found is None or (token := StoredToken.decode(key, found.value)) is None or not token.admits(machine):
+            return False
+        put = rpc_pb2.PutRequest(key=key, value=replace(token, used_by=machine).encode(), lease=found.lease)
+        request = rpc_pb2.TxnRequest(compare=[unchanged(key, found)], success=[rpc_pb2.RequestOp(request_put=put)])
+        if done(await client.txn(request)).response.succeeded:
+            await store_revocations(client, tls, Revocations({token_name(token.digest): 1}))
+            return True
 
 
 async def revoke_tokens(admin: ClusterAdmin, token_id: str | None = None) -> bool:
     """Revoke one join token, or all. Return False if there was none. Raises ApiError and ConfigError."""
     of_machines = JoinTokens(admin.store, clock=admin.clock, rand=admin.rand)
     of_kubelets = KubeletTokens(admin.api, clock=admin.clock, rand=admin.rand)
-    found = {one.digest: one.id for one in await of_machines.all()} | {
-        one.text: one.id for one in await of_kubelets.all()
-    }
+    found = {text: one.id for one in await of_machines.all() for text in (one.digest, one.revocable_as)}
+    found |= {one.text: one.id for one in await of_kubelets.all()}
     chosen = {token_name(secret): name for secret, name in found.items() if token_id in (None, name)}
     if chosen and admin.tls is not None:
         if token_id is None:  # a rotation must work with a full list

@@ -121,8 +121,8 @@ class AuthorityRotation:
         self._say("issue new kubeconfigs and join tokens, and repeat `qd prometheus`")
         for name in sorted(self._left_out):
             self._say(
-                f"{name} was left out. To bring it back with its volumes, run `qd token create` here (--node if it has "
-                f"no replica), and on {name} `qd join ADDRESS --token TOKEN`"
+                f"{name} was left out. To bring it back with its volumes, run `qd token create` here (--replica if it "
+                f"has a replica), and on {name} `qd join ADDRESS --token TOKEN`"
             )
 
     def _saved_plan(self) -> dict[str, Any]:

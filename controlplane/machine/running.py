@@ -523,9 +523,9 @@ def _repair(machine: MachineSettings, folder: Path) -> str:
     if machine.replicas == [machine.client]:
         return restore
     return (
-        "run `qd token create` on a control-plane machine of the cluster, and then `qd join ADDRESS --token TOKEN "
-        f"--rejoin` here, which keeps pods and volumes. If the data of all replicas is lost, {restore} on one machine "
-        "first"
+        "run `qd token create --replica` on a control-plane machine of the cluster, and then `qd join ADDRESS --token "
+        f"TOKEN --rejoin` here, which keeps pods and volumes. If the data of all replicas is lost, {restore} on one "
+        "machine first"
     )
 
 

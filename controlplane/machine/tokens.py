@@ -5,6 +5,8 @@ machine recognizes the cluster. It ends with a checksum of four letters, so a mi
 is sent. By the secret, the cluster recognizes the new machine. The secret has 128 random bits, so a plain SHA-256
 digest of it is sufficient. Only this digest is stored, in the key ``/quarterdeck/join-tokens/ID``.
 
+A replica gets the authority's key, so its token admits only one machine; see ``revoking.use_token``.
+
 A lease removes the key. But the token expires at the time in the key's value, because a new leader restarts the time of
 every lease.
 """
@@ -33,6 +35,7 @@ from controlplane.pb.etcd import kv_pb2, rpc_pb2
 
 __all__ = [
     "NODE",
+    "PREFIX",
     "REPLICA",
     "TTL_S",
     "TTL_S_MAX",
@@ -116,6 +119,8 @@ class StoredToken:
         generation: the newest revocation when the token was made. Release 0.7.0 did not record it, so its tokens get
             the time at which a token with the default lifetime was made, and ``is_estimated``.
         ttl_s: the lifetime with which the token was made. 0 if release 0.8.0 or earlier made it.
+        used_by: for a replica's token, a digest by which the cluster recognizes the machine that has used it. Empty
+            until then. None if release 0.9.0 or earlier made the token, which did not record its uses.
     """
 
     id: str
@@ -125,10 +130,20 @@ class StoredToken:
     generation: int = 0
     is_estimated: bool = False
     ttl_s: int = 0
+    used_by: str | None = ""
+
+    @property
+    def revocable_as(self) -> str:
+        """The text by which the list of revocations knows the token. A use changes it, and revokes the former one."""
+        return self.digest + (self.used_by or "")
+
+    def admits(self, machine: str) -> bool:
+        """Whether the machine with this digest may use the token. An empty digest stands for any machine."""
+        return REPLICA not in self.allows or self.used_by in ("", machine)
 
     def is_valid(self, now_ms: int, revocations: Revocations) -> bool:
         """Whether the token has neither expired nor been revoked."""
-        return self.until_ms > now_ms and not revocations.refuses_token(self.digest, self.generation)
+        return self.until_ms > now_ms and not revocations.refuses_token(self.revocable_as, self.generation)
 
     def expiry_findings(self, now_ms: int) -> list[ClusterFinding]:
         """Warn in the last quarter of a long lifetime. Such a token is for scripts that add machines, and these fail
@@ -138,7 +153,7 @@ class StoredToken:
         if ttl_s <= TTL_S or left_s > ttl_s / 4:
             return []
         left = f"{left_s // TTL_S:.0f} days" if left_s >= 2 * TTL_S else f"{left_s / 3600:.0f} hours"
-        role = " --node" if self.allows == (NODE,) else ""
+        role = " --node" if self.allows == (NODE,) else " --replica"
         remedy = (
             f"If scripts or a cloud provider add machines with it, give them a new one: `qd token create{role} --ttl "
             f"{ttl_s // 3600}h`. Then run `qd token revoke {self.id}`"
@@ -155,6 +170,7 @@ class StoredToken:
                 "until_ms": self.until_ms,
                 "generation": self.generation,
                 "ttl_s": self.ttl_s,
+                "used_by": self.used_by,
             }
         ).encode()
 
@@ -177,6 +193,7 @@ class StoredToken:
                 generation,
                 "generation" not in raw,
                 int(raw.get("ttl_s", 0)),
+                None if raw.get("used_by") is None else str(raw["used_by"]),
             )
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
@@ -228,7 +245,7 @@ class JoinTokens:
         return token
 
     async def all(self) -> list[StoredToken]:
-        """Return the valid tokens, sorted by the time at which they expire."""
+        """Return the valid tokens, also the used ones, sorted by the time at which they expire."""
         found = [StoredToken.decode(kv.key, kv.value) for kv in (await self._client.get_prefix(PREFIX)).kvs]
         revocations = await self._revocations()
         valid = (one for one in found if one and one.is_valid(self._clock.wall_ms(), revocations))

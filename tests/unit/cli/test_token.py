@@ -108,5 +108,5 @@ async def test_a_replica_is_uncertified_if_its_certificate_lacks_the_address(
 @pytest.mark.parametrize("installed", [True, False])
 def test_a_machine_that_systemd_runs_prints_a_command_that_installs_too(cluster, monkeypatch, installed) -> None:
     monkeypatch.setattr(command, "is_installed", lambda _: installed)
-    printed = qd("token", "create", "--node").output
+    printed = qd("token", "create").output
     assert printed == f"qd join 192.0.2.1 --token TOKEN --node{' --install' * installed}\n"

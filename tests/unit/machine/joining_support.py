@@ -36,13 +36,19 @@ class Cluster:
         self.is_locked = False
         self.lost = set()
         self.half_removed = set()
+        self.used_by: dict[str, str | None] = {}
 
     async def api_address(self) -> str:
         return self.address
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         self.shown.append(token)
-        return StoredToken(token.id, "", self.allows, 0, self.token_generation) if self.allows is not None else None
+        if self.allows is None:
+            return None
+        return StoredToken(token.id, "", self.allows, 0, self.token_generation, used_by=self.used_by.get(token.id, ""))
+
+    async def use_token(self, token_id: str, machine: str) -> bool:
+        return self.used_by.setdefault(token_id, machine) == machine
 
     async def replicas(self) -> Sequence[JoinedReplica]:
         return self.members

@@ -366,7 +366,31 @@ async def test_a_machine_that_joined_and_never_started_is_named_to_the_next(
     await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
     monkeypatch.setattr(cluster, "add", refuse)
     with pytest.raises(JoinError, match=f"the machine at {SECOND}:{PORT + 3} has joined but not started"):
-        await joined(token, tmp_path / "m3", MachineSettings("m3", THIRD))
+        await joined(JoinToken("second", token.secret, token.authority), tmp_path / "m3", MachineSettings("m3", THIRD))
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_only_the_same_machine_can_repeat_an_unfinished_join(cluster, token, tmp_path, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster, "flags", AsyncMock(side_effect=StatusError(Code.UNAVAILABLE, "no leader")))
+        with pytest.raises(JoinError, match="no leader"):
+            await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    for folder, name in (("impostor", "m2"), ("m2", "clone")):
+        with pytest.raises(JoinError, match=r"was used already.*qd token create --replica"):
+            await joined(token, tmp_path / folder, MachineSettings(name, SECOND))
+        assert not has_authority_key(tmp_path / folder)
+    await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    newcomer.forget_join_secret(tmp_path / "m2")
+    with pytest.raises(JoinError, match="was used already"):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_a_join_that_loses_the_race_for_its_token_changes_nothing(cluster, token, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(cluster, "use_token", AsyncMock(return_value=False))
+    with pytest.raises(JoinError, match="was used already"):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    assert (cluster.added, has_authority_key(tmp_path / "m2")) == ([], False)
 
 
 async def test_a_name_that_cannot_be_looked_up_is_said_to_be_one(
