@@ -97,7 +97,7 @@ def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(mach
     taken = machines.ask("m1", *machines.command("m1"), "api-address", machines.hosts.address("m4"))
     assert "is in use" in taken.stderr
     machines.qd("m1", "api-address", machines.hosts.address("m1") + "00")
-    machines.qd("m1", "certs", "issue", "user", "alice", "--kubeconfig", "alice.yaml")
+    machines.qd("m1", "certs", "issue", "user", "alice", "--role", "cluster-admin", "--kubeconfig", "alice.yaml")
     kubectl = (
         "kubectl",
         "--kubeconfig",

@@ -94,7 +94,7 @@ def test_one_of_three_machines_rebuilds_the_cluster_and_two_new_machines_join(ma
     start_database_on_m3(machines)
     run(machines, "m1", "qd backup enable /media/backups")
     run(machines, "m1", "qd backup now")
-    run(machines, "m1", "qd certs issue user alice --kubeconfig alice.yaml")
+    run(machines, "m1", "qd certs issue user alice --role cluster-admin --kubeconfig alice.yaml")
     write(machines, "alice.yaml", "m2", "before")
     assert written(machines, "alice.yaml", "m1") == {"before"}  # only the writes that m1 has applied must survive
     for name in ("m2", "m3"):
@@ -164,7 +164,7 @@ def test_a_running_cluster_replaces_its_authority_and_refuses_the_old_administra
     wait_ready(machines, "m1", set(everybody))
     start_client(machines, "m4")
     shutil.copy(data_of(machines, "m1") / "kubeconfig", machines.folder / "old.yaml")
-    run(machines, "m1", "qd certs issue user alice --kubeconfig alice.yaml")
+    run(machines, "m1", "qd certs issue user alice --role cluster-admin --kubeconfig alice.yaml")
     run(machines, "m1", "qd certs issue user bob")
     run(machines, "m1", "qd certs revoke bob")
     copy(("ca.crt.crl",), REPLICAS[1:])
