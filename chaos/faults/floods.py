@@ -50,6 +50,12 @@ _STARTED_S, _CONNECTED_S = 60.0, 300.0
 _POLL_S: Final = 0.05
 #: The user whose certificate floods of the etcd API have.
 _ETCD_USER: Final = identity.user("chaos-noisy")
+#: The etcd API needs every permission. A member of ``system:masters`` would be exempt from flow control.
+_ETCD_BINDING: Final = {
+    "metadata": {"name": _ETCD_USER.name, "labels": {tenant.OWNER_LABEL: tenant.TENANT}},
+    "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+    "subjects": [{"kind": "User", "name": _ETCD_USER.name}],
+}
 _CLIENTS: Final = {"clients": f"number of clients, each with its own connection; 300 by default, at most {CLIENTS_MAX}"}
 _RETRY: Final = {"retry_s": "a fixed pause after a failure; by default, clients back off and obey Retry-After"}
 
@@ -77,6 +83,7 @@ class Tenant(Fault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         async with tenant.administrator(cluster.local) as client:
             await tenant.create_tenant(client, injection.args["pods"])
+            await client.create("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", [_ETCD_BINDING])
         keys = [tenant.KEY_PREFIX + b"idle-%d" % n for n in range(injection.args["keys"])]
         for first in range(0, len(keys), _WRITERS):
             for outcome in await asyncio.gather(*(cluster.kv.put(k, _VALUE) for k in keys[first : first + _WRITERS])):

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from controlplane.api import lifecycle
 from controlplane.api.access.gate import Access, attributes_of
-from controlplane.api.access.permissions import make_default_roles
+from controlplane.api.access.permissions import end_open_access, make_default_roles
 from controlplane.api.access.settings import AccessSettings
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.addresses import DEFAULT_SERVICE_CIDR, ServiceAddresses
@@ -160,6 +160,7 @@ class ApiServer:
         """Create the protected namespaces and the keys that reserve node ports. With ``defaults``, also create the
         default service accounts, roles and classes. Idempotent; the leader calls it."""
         api = self.acting_as(is_reviewed=False, manager=API_SERVER)
+        await end_open_access(self.store)
         await self.chain.earlier_rules.end()
         for name in lifecycle.PROTECTED_NAMESPACES:
             if await self._is_missing("namespaces", "", name):
@@ -183,7 +184,7 @@ class ApiServer:
         return found is None
 
     async def _make_roles_and_classes(self, api: ApiServer) -> None:
-        await make_default_roles(api, self.store, now_s=self._now_s(), rand=self._rand)
+        await make_default_roles(api, self.store)
         await make_local_class(
             self.store, self.served_kinds.of_resource("storageclasses"), now_s=self._now_s(), rand=self._rand
         )

@@ -36,10 +36,9 @@ __all__ = [
 #: The group whose users may do anything.
 ADMINS: Final = "system:masters"
 AUTHENTICATED: Final = "system:authenticated"
-#: The group of all users with a user certificate. It contains all authenticated users except service accounts and
-#: nodes.
+#: The group of all users that are not in ``LIMITED``. It has no role, unless an owner binds one.
 USERS: Final = "quarterdeck:users"
-#: A certificate with this group is not in ``USERS``, so its holder has only the roles that were bound to the user.
+#: A certificate with this group is not in ``USERS``, so it gets no role from that group, at a replica of any release.
 LIMITED: Final = "quarterdeck:limited"
 #: The holders of such certificates may read private metrics, even while no replica answers.
 METRICS_READERS: Final = "quarterdeck:metrics"

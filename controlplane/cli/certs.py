@@ -168,8 +168,8 @@ def _earlier_certificate(pki: Pki, who: identity.Identity) -> Certificate | None
 
 
 def _groups_of(pki: Pki, name: str, given: tuple[str, ...], *, has_role: bool) -> tuple[str, ...]:
-    """Return the groups of a user's new certificate. Only a group with full access lifts the limit of an earlier
-    role."""
+    """Return the groups of a user's new certificate. A user who was given a role stays out of the group of all
+    other users, unless that group or the administrators' is given."""
     unlimited = {identity.ADMINS, identity.USERS}
     certificate = _earlier_certificate(pki, identity.user(name, given))
     earlier = tuple(certificate.organizations) if certificate is not None else ()
@@ -185,7 +185,9 @@ def _groups_of(pki: Pki, name: str, given: tuple[str, ...], *, has_role: bool) -
 @click.option(
     "--group", "-g", "groups", multiple=True, help=f"A group of the user; members of {identity.ADMINS} may do anything."
 )
-@click.option("--role", metavar="NAME", help="Give the user only this role, such as view, edit or admin.")
+@click.option(
+    "--role", metavar="NAME", help="The user's role, such as view, edit or admin. A new user without one has no rights."
+)
 @click.option(
     "--namespace",
     "-n",
@@ -240,10 +242,12 @@ async def user(
             err.print(f"earlier certificates keep their access; if that is too much, revoke {name} and repeat this")
     elif who.is_admin:
         err.print(f"{name} has full access")
-    elif identity.LIMITED in who.organizations:
-        err.print(f"{name} keeps the roles that are bound to this name")
     else:
-        err.print(f"{name} has full access while the binding users-may-do-everything exists; for less, use --role")
+        err.print(
+            f"{name} may do only what bindings grant to this name or its groups; without one, that is nothing. To give "
+            f"a role, add --role view, edit or admin, or run `kubectl create rolebinding {name} --user {name} "
+            "--clusterrole edit`"
+        )
     if kubeconfig is not None:
         text = kubeconfig_of(
             name, pki_of_command(context).files(who), servers, current=next(iter(servers)), embed=embed_certs

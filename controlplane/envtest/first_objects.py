@@ -21,7 +21,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.api.access.permissions import enforce_roles
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_create
@@ -42,7 +41,7 @@ Manifest = dict[str, Any]
 
 
 async def create_first_objects(store: ObjectStore, service_cidr: str, *, now_s: int, rand: Rand) -> None:
-    """Create the missing objects, and let only roles decide what users may do. Raises ApiError.
+    """Create the missing objects. Raises ApiError.
 
     The objects go to the store in few transactions and without defaults or validation, because a test waits for them.
     """
@@ -68,7 +67,6 @@ async def create_first_objects(store: ObjectStore, service_cidr: str, *, now_s: 
     keys = list(missing)
     for start in range(0, len(keys), TXN_OPS_MAX):
         await store.commit({}, [put_op(key, missing[key]) for key in keys[start : start + TXN_OPS_MAX]])
-    await enforce_roles(store)
 
 
 def _manifest(api_version: str, kind: str, name: str, **metadata: Any) -> Manifest:

@@ -34,7 +34,7 @@ _SERVICES: Final = kind_of_resource("services")
 _OURS: Final = b"/quarterdeck/"
 _OF_KUBE_APISERVER: Final = (b"/registry/masterleases/", b"/registry/peerserverleases/", b"/registry/ranges/")
 #: These keys say that the defaults of a new cluster were created already. A moved cluster has its own roles and
-#: classes; above all, it must not get the binding that allows every user everything.
+#: classes.
 _NO_DEFAULTS: Final = (b"/quarterdeck/roles", b"/quarterdeck/storage-class", b"/quarterdeck/ingress-class")
 #: A key of etcd's bucket is a revision of this size. One more byte marks a deletion.
 _REVISION_BYTES: Final = 17

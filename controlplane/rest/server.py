@@ -243,9 +243,11 @@ class KubernetesApi:
     async def _route(self, request: web.Request) -> web.StreamResponse:
         parts = parameters.path_parts(request)
         top, parts = parts[0], parts[1:]
+        length = 1 if top == "api" else 2
+        if self._access is not None and (top == "openapi" or len(parts) <= length):
+            await self._access.check_discovery(request[REQUEST])
         if top == "openapi":
             return await self._openapi(request, "/".join(parts))
-        length = 1 if top == "api" else 2
         if not parts:
             if top == "api" and request.method != "GET":  # Kubernetes answers every method for /apis
                 raise status.no_such_method()

@@ -368,6 +368,7 @@ class App:
         guard = [AuthorizationInterceptor()] if self.tls is not None else []
         for interceptor in (*guard, *(self.backend.guard if isinstance(self.backend, EmbeddedBackend) else ())):
             interceptor.may_use_etcd = self._may_use_etcd
+            interceptor.may_everything = partial(self.api.access.may_everything, local=True)
         self._audit: AuditRecorder | None = None
         recording: list[WrappingInterceptor] = []
         if config.audit is not None:

@@ -98,6 +98,9 @@ STORED_FACTS: Final = (
     StoredFact("undo records", _KEPT, _objects("secrets/kube-system/quarterdeck-undo-")),
     StoredFact("name of the archive", _KEPT, _own("founding"), is_busy=True),
     StoredFact("revocations", _KEPT, _own("revoked/")),
+    # Replicas of 0.9.0 and earlier allow users everything without this key, or with this binding.
+    StoredFact("enforcement of roles", _KEPT, _own("roles"), is_busy=True),
+    StoredFact("open access", _DERIVED, _objects("clusterrolebindings/users-may-do-everything"), is_dropped=True),
     StoredFact("token signing keys", _KEPT, _own("token-keys/", "token-generation")),
     StoredFact("token algorithm", _KEPT, _own("token-algorithm")),
     StoredFact("front-proxy key", _KEPT, _own("front-proxy")),
@@ -148,7 +151,7 @@ STORED_FACTS: Final = (
     # These keys describe the user's objects, so they must be of the same moment.
     StoredFact("allocated addresses and quotas", _USER, _own("ips/", "nodeports/", "quota-charges/")),
     StoredFact("format of the objects", _USER, _own("layout", "rules/")),
-    StoredFact("defaults that were created", _USER, _own("roles", "storage-class", "ingress-class")),
+    StoredFact("defaults that were created", _USER, _own("storage-class", "ingress-class")),
     StoredFact(
         "default objects, which users may change",
         _USER,

@@ -7,7 +7,8 @@ admin        all methods (an admin is a user of the group ``system:masters``)
 user         methods with their own permission checks, plus health and reflection. In the resource API, roles
              decide (``access.gate``). In the etcd API, etcd's users and roles decide once they are enabled;
              before that, only users whose roles allow everything may use it. Users may not download, cut or
-             restore snapshots of the whole cluster.
+             restore snapshots of the whole cluster. Only users whose roles allow everything get a replica's whole
+             status.
 node         its session and view, the reads of the resource API that an agent needs, and writes of its events
 kubelet      reads and writes of the resource API, which the node authorizer limits (``access.node_authorizer``)
 member       the member list (a new member reads it before it has links), calls between processes, and health
@@ -27,6 +28,7 @@ from functools import partial
 from typing import Any, Final
 
 import grpc
+from google.protobuf.field_mask_pb2 import FieldMask
 
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import Identity, IdentityKind
@@ -65,6 +67,14 @@ _NOT_USER: Final = (
     "/quarterdeck.v1.Operator/CutSnapshot",
     "/quarterdeck.v1.Operator/Snapshot",  # a snapshot contains password hashes, the token key and all objects
 )
+_STATUS: Final = "/quarterdeck.v1.Operator/Status"
+#: The fields of a replica's status with which clients find a replica that serves. They name no object and no user.
+_PUBLIC_STATUS: Final = FieldMask(
+    paths=(
+        "name", "member_id", "cluster_id", "role", "leader", "term", "commit_index", "applied_index", "revision",
+        "members", "store_members", "ready", "version", "wall_ms", "manager", "non_voting",
+    )
+)  # fmt: skip
 
 
 def authorize(caller: Identity | None, method: str) -> None:
@@ -125,11 +135,13 @@ class AuthorizationInterceptor(WrappingInterceptor):
     Attributes:
         may_use_etcd: decides whether a user may use the etcd API. If the second argument is true, the decision must not
             wait for a quorum. None allows all users.
+        may_everything: decides, without a quorum, whether a user's roles allow everything. None: no user's do.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.may_use_etcd: Callable[[Identity, bool], Awaitable[bool]] | None = None
+        self.may_everything: Callable[[Identity], Awaitable[bool]] | None = None
 
     def around(self, method: str, handler: grpc.RpcMethodHandler[Any, Any], inner: Any) -> Any:
         """Wrap the handler with the permission check."""
@@ -138,7 +150,8 @@ class AuthorizationInterceptor(WrappingInterceptor):
 
         async def unary(request: Any, context: Any) -> Any:
             await authorize_call(context, method, getattr(request, "serializable", False))
-            return await inner(request, context)
+            answer = await inner(request, context)
+            return await self._visible_status(answer, caller_of(context)) if method == _STATUS else answer
 
         async def streaming(request: Any, context: Any) -> None:
             await authorize_call(context, method, True)
@@ -148,6 +161,14 @@ class AuthorizationInterceptor(WrappingInterceptor):
             await respond(inner, request, context)
 
         return streaming if handler.response_streaming else unary
+
+    async def _visible_status(self, status: Any, caller: Identity | None) -> Any:
+        """Return the part of a replica's status that the caller may read. Findings name objects of all namespaces."""
+        if caller and (caller.is_admin or (self.may_everything is not None and await self.may_everything(caller))):
+            return status
+        public = type(status)()
+        _PUBLIC_STATUS.MergeMessage(status, public)
+        return public
 
     async def _authorize_etcd(self, context: Any, method: str, local: bool) -> None:
         caller = caller_of(context)

@@ -77,19 +77,17 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     try:
         wait_until(made.ready, PATIENCE_S)
         # A replica is ready before its leader has created the initial objects of a cluster.
-        everything = ("get", "clusterrolebinding", "users-may-do-everything")
-        wait_until(lambda: made.kubectl("admin", *everything).returncode == 0, PATIENCE_S)
+        roles = ("get", "clusterrolebinding", "system:discovery")
+        wait_until(lambda: made.kubectl("admin", *roles).returncode == 0, PATIENCE_S)
         yield made
     finally:
         made.process.terminate()
         made.process.wait(PATIENCE_S)
 
 
-def test_users_may_do_everything_until_an_administrator_wants_roles(site: Site) -> None:
-    assert site.says("alice", "create", "configmap", "hers") == "configmap/hers created"
-    deleted = site.says("admin", "delete", "clusterrolebinding", "users-may-do-everything")
-    assert deleted.endswith('"users-may-do-everything" deleted')
-    wait_until(lambda: site.says("admin", "auth", "can-i", "create", "pods", "--as", "alice") == "no", PATIENCE_S)
+def test_users_have_no_rights_until_they_get_a_role(site: Site) -> None:
+    assert site.says("admin", "create", "configmap", "hers") == "configmap/hers created"
+    assert site.says("admin", "auth", "can-i", "create", "pods", "--as", "alice") == "no"
     assert site.says("alice", "get", "configmaps") == (
         'Error from server (Forbidden): configmaps is forbidden: User "alice" cannot list resource "configmaps" in API '
         'group "" in the namespace "default"'

@@ -103,7 +103,7 @@ def test_the_commands_restore_everything_on_new_machines(machines: Machines) -> 
     run("m1", "qd apply -f objects.yaml")
     wait_until(lambda: starts("m1") == ["m2"], PATIENCE_S)
     join("m3", "m1")
-    run("m1", "qd certs issue user alice --kubeconfig alice.yaml")
+    run("m1", "qd certs issue user alice --role view --kubeconfig alice.yaml")
     for name in OLD:  # nobody has asked for these archives
         backups = machines.folder / f"{name}-lib" / "quarterdeck" / "backups"
         wait_until(lambda backups=backups: any(backups.glob("*/log/*")), PATIENCE_S)  # type: ignore[misc]

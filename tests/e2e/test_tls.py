@@ -128,7 +128,7 @@ async def test_each_certificate_opens_its_own_doors(pki: Pki) -> None:
     pki.issue(user("alice", ("dev",)))
     pki.issue(node("node-9"), ["node-9"])
     assert await put(pki.admin) == "OK"
-    assert await put(pki.files(user("alice"))) == "OK"
+    assert await put(pki.files(user("alice"))) == "PERMISSION_DENIED"
     assert await put(pki.files(member("r1"))) == "PERMISSION_DENIED"
     assert await put(pki.files(node("node-1"))) == "PERMISSION_DENIED"
     assert await put(None) == "UNAVAILABLE"

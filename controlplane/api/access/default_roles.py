@@ -12,9 +12,9 @@ from typing import Any, Final
 from controlplane.api.registry import BUILT_IN
 from controlplane.api.rules.rbac import GROUP
 from controlplane.base.identity import ADMINS
-from controlplane.kube.users import AUTHENTICATED, USERS
+from controlplane.kube.users import AUTHENTICATED
 
-__all__ = ["DEFAULTS", "OPEN_BINDING"]
+__all__ = ["DEFAULTS"]
 
 _UNAUTHENTICATED: Final = "system:unauthenticated"
 
@@ -43,10 +43,8 @@ def _role(name: str, *rules: Mapping[str, Any], part_of: str = "", sum_of: str =
     return {**role, "rules": list(rules)}
 
 
-def _binding(name: str, role: str, *groups: str, annotations: Mapping[str, str] | None = None) -> dict[str, Any]:
-    meta: dict[str, Any] = {"name": name, "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"}}
-    if annotations:
-        meta = {"name": name, "annotations": dict(annotations)}
+def _binding(name: str, role: str, *groups: str) -> dict[str, Any]:
+    meta = {"name": name, "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"}}
     return {
         "apiVersion": _API_VERSION, "kind": "ClusterRoleBinding", "metadata": meta,
         "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": role},
@@ -136,15 +134,4 @@ DEFAULTS: Final = (
     _binding(
         "system:service-account-issuer-discovery", "system:service-account-issuer-discovery", "system:serviceaccounts"
     ),
-)  # fmt: skip
-
-#: This binding is created only once in the life of a cluster. Until an administrator deletes it, users may do
-#: everything, as in earlier releases, which had no roles. It does not include service accounts: earlier releases did
-#: not have them, and a service account with the role "view" must only be able to view.
-OPEN_BINDING: Final = _binding(
-    "users-may-do-everything", "cluster-admin", USERS,
-    annotations={
-        "quarterdeck.dev/about": "Whoever has a user's certificate may do everything, as it was before there were "
-        "roles. Delete this binding, and roles decide. It is not made again."
-    },
 )  # fmt: skip

@@ -166,7 +166,7 @@ class Access:
         if not caller.limited:
             return
         await self._permissions.ensure_recent(local=local)
-        if self._permissions.policy.may_everything(caller.user) or self._permissions.needs_no_role(caller.user):
+        if self._permissions.policy.may_everything(caller.user) or self._permissions.always_allow:
             request.caller = AuthenticatedCaller(caller.user, False, caller.record)
             return
         for attributes in asked:
@@ -194,6 +194,15 @@ class Access:
         await self._permissions.ensure_recent(local=True)
         return bool(self._permissions.why(_ANONYMOUS.user, attributes))
 
+    async def check_discovery(self, request: Request) -> None:
+        """Check a request for discovery or schemas, without a quorum. Raises as :meth:`check`, but a caller without
+        credentials gets Forbidden, unless a role allows the path to everybody."""
+        if request.identity is None and self.certificates and _HEADERS.isdisjoint(dict(request.headers)):
+            if not await self._is_public(request.operation):
+                raise forbidden(_ANONYMOUS.user, request.operation)
+        else:
+            await self.check(request, (request.operation,), local=True)
+
     async def check_user(self, request: Request) -> None:
         """Check the operation of a request that only users and service accounts may make. Raises as :meth:`check`."""
         if request.identity is not None and request.identity.kind is not IdentityKind.USER:
@@ -207,7 +216,7 @@ class Access:
         except UnavailableError:  # without a quorum, permissions cannot change either
             await self._permissions.ensure_recent(local=True)
         user = self._certified(identity).user
-        return self._permissions.policy.may_everything(user) or self._permissions.needs_no_role(user)
+        return self._permissions.policy.may_everything(user) or self._permissions.always_allow
 
     async def caller(self, request: Request) -> AuthenticatedCaller:
         """Return the caller of a request, after impersonation.
@@ -318,7 +327,7 @@ class Access:
     async def rules(self, user: UserInfo, namespace: str) -> list[Rule]:
         """Return all rules that apply to a user in a namespace."""
         await self._permissions.refresh(anew=True)
-        if ADMINS in user.groups or self._permissions.needs_no_role(user):
+        if ADMINS in user.groups or self._permissions.always_allow:
             return list(_EVERYTHING)
         return self._permissions.policy.rules_of(user, namespace)
 

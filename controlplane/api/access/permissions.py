@@ -2,9 +2,6 @@
 
 There is no background task and no watch, because a watch does not show how far this replica lags. A refresh reads only
 the objects that have changed.
-
-Roles are not in force until a leader has created the binding that allows users everything. Until then, users may do
-everything, as in releases without roles. That does not include service accounts, which did not exist before roles.
 """
 
 from __future__ import annotations
@@ -14,33 +11,30 @@ import logging
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api import lifecycle
-from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
+from controlplane.api.access.default_roles import DEFAULTS
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind, kind_of_resource
-from controlplane.api.rules.rbac import Binding, RbacPolicy, RbacRole, parse_binding, parse_role
+from controlplane.api.rules.rbac import OPEN_BINDING, Binding, RbacPolicy, RbacRole, parse_binding, parse_role
 from controlplane.api.stored import storage
-from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op, read_or_skip
+from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import AlreadyExistsError, ApiError
-from controlplane.kube.users import USERS, Attributes, UserInfo
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
 
-__all__ = ["AGE_S_MAX", "Permissions", "enforce_roles", "make_default_roles"]
+__all__ = ["AGE_S_MAX", "Permissions", "end_open_access", "make_default_roles"]
 
 _log = logging.getLogger("quarterdeck.api")
 
-#: This key exists once a leader has created the binding that allows users everything. Without the key, roles are not in
-#: force, because the current leader runs an earlier release or did until now.
+#: Without this key, a replica of 0.9.0 or earlier allows users everything, and creates ``OPEN_BINDING`` when it leads.
 _IN_FORCE_KEY: Final = b"/quarterdeck/roles"
 #: Maximum age of the cached permissions that can allow a request.
 AGE_S_MAX: Final = 1.0
@@ -51,15 +45,11 @@ _ROLES: Final = ("roles", "clusterroles")
 _BINDINGS: Final = ("rolebindings", "clusterrolebindings")
 
 
-async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s: int, rand: Rand) -> None:
-    """Create the missing default roles and bindings. The leader calls this.
-
-    The binding that allows users everything is created only once in the life of a cluster.
-    """
+async def make_default_roles(calls: ResourceCalls, store: ObjectStore) -> None:
+    """Create the missing default roles and bindings. The leader calls this."""
     kinds = ServedKinds()
-    keys = [_key_of(manifest, kinds) for manifest in DEFAULTS]
-    ranges = [etcd.RangeRequest(key=key, keys_only=True) for key in (*keys, _IN_FORCE_KEY)]
-    (*there, in_force), _ = await _read_all(store.kv, ranges)
+    ranges = [etcd.RangeRequest(key=_key_of(manifest, kinds), keys_only=True) for manifest in DEFAULTS]
+    there, _ = await _read_all(store.kv, ranges)
 
     async def make(manifest: Mapping[str, Any]) -> None:
         message = decode(manifest, kinds.of_manifest).message
@@ -73,14 +63,6 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
 
     # Create them concurrently, because each write waits for the disk.
     await asyncio.gather(*(make(one) for one, found in zip(DEFAULTS, there, strict=True) if not found))
-    if not in_force:
-        made = decode(OPEN_BINDING, kinds.of_manifest)
-        kind, opened = made.kind, made.kind.from_wire(made.message)
-        lifecycle.prepare_create(kind, opened, now_s=now_s, rand=rand)
-        kind.check(opened)
-        value, _ = storage.encode(kind, opened)
-        binding = put_op(storage.storage_key(kind, "", opened.metadata.name), value)
-        await store.commit({_IN_FORCE_KEY: 0}, [binding, put_op(_IN_FORCE_KEY, b"1")])
 
 
 def _key_of(manifest: Mapping[str, Any], kinds: ServedKinds) -> bytes:
@@ -88,9 +70,18 @@ def _key_of(manifest: Mapping[str, Any], kinds: ServedKinds) -> bytes:
     return storage.storage_key(kind, metadata.get("namespace", ""), metadata["name"])
 
 
-async def enforce_roles(store: ObjectStore) -> None:
-    """Let roles decide from now on, without the binding that allows users everything. Raises ApiError."""
-    await store.commit({_IN_FORCE_KEY: 0}, [put_op(_IN_FORCE_KEY, b"1")])
+async def end_open_access(store: ObjectStore) -> None:
+    """Make replicas of earlier releases refuse users without a role, too. The leader calls this. Raises ApiError.
+
+    Invariant: this deletes only ``OPEN_BINDING``, which grants nothing here. The log keeps its role and subjects.
+    """
+    kind = kind_of_resource("clusterrolebindings")
+    keys = (storage.storage_key(kind, "", OPEN_BINDING), _IN_FORCE_KEY)
+    (bindings, in_force), _ = await _read_all(store.kv, [etcd.RangeRequest(key=key) for key in keys])
+    if bindings or not in_force:
+        await store.commit({}, [delete_op(keys[0]), put_op(_IN_FORCE_KEY, b"1")])
+    for binding in bindings:
+        _log.warning("event=open_binding_deleted binding=%r", _parsed(kind, binding))
 
 
 async def _read_all(kv: KVStore, ranges: list[etcd.RangeRequest]) -> tuple[list[list[KeyValue]], int]:
@@ -105,29 +96,22 @@ class Permissions:
     """The cached roles and bindings of the cluster. With ``always_allow``, no user needs a role."""
 
     def __init__(self, kv: KVStore, clock: Clock, *, always_allow: bool = False) -> None:
-        self._always_allow = always_allow
+        self.always_allow = always_allow
         self._kv = kv
         self._clock = clock
         self._kinds = [kind_of_resource(name) for name in (*_ROLES, *_BINDINGS)]
         #: Key -> mod revision and parsed object. None stands for an object that cannot be read; it grants nothing.
         self._known: dict[bytes, tuple[int, RbacRole | Binding | None]] = {}
         self.policy = RbacPolicy()
-        self.in_force = False
         #: Start of the last read with a quorum, and of the last read of any kind (monotonic seconds).
         self.proven_s = self.read_s = float("-inf")
         #: Store revision at the last read.
         self._revision = 0
         self._reading: dict[bool, asyncio.Task[None]] = {}
 
-    def needs_no_role(self, user: UserInfo) -> bool:
-        """Return whether the user may do everything, because every user may or because roles are not in force yet."""
-        return self._always_allow or (not self.in_force and USERS in user.groups)
-
     def why(self, user: UserInfo, attributes: Attributes) -> str:
         """Return why the cached roles allow this, or an empty string."""
-        if self.needs_no_role(user):
-            return "every user may do everything" if self._always_allow else "roles are not enforced yet"
-        return self.policy.why(user, attributes)
+        return "every user may do everything" if self.always_allow else self.policy.why(user, attributes)
 
     async def ensure_recent(self, *, local: bool) -> None:
         """Refresh the cache if it is too old. Without ``local``, only a read with a quorum counts."""
@@ -158,8 +142,7 @@ class Permissions:
             etcd.RangeRequest(key=prefix, range_end=storage.prefix_end(prefix), keys_only=True, serializable=local)
             for prefix in map(storage.prefix_of, self._kinds)
         ]
-        ranges.append(etcd.RangeRequest(key=_IN_FORCE_KEY, keys_only=True, serializable=local))
-        (*found, in_force), revision = await _read_all(self._kv, ranges)
+        found, revision = await _read_all(self._kv, ranges)
         restored = revision - self._revision >= RESTORE_REVISIONS
         if restored:  # the store was restored from a backup, so other objects may have the same revisions
             self._known = known = {}
@@ -176,7 +159,6 @@ class Permissions:
             self.policy = RbacPolicy(
                 [one for one in said if isinstance(one, RbacRole)], [one for one in said if isinstance(one, Binding)]
             )
-        self.in_force = bool(in_force)
         self.read_s = max(self.read_s, begun_s)
         if not local:
             self.proven_s = max(self.proven_s, begun_s)

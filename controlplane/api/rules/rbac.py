@@ -19,6 +19,7 @@ from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
 __all__ = [
     "GROUP",
+    "OPEN_BINDING",
     "Binding",
     "RbacPolicy",
     "RbacRole",
@@ -32,6 +33,8 @@ __all__ = [
 
 #: The API group of roles and bindings.
 GROUP: Final = "rbac.authorization.k8s.io"
+#: The ClusterRoleBinding with which 0.9.0 and earlier made every user an administrator. It grants nothing.
+OPEN_BINDING: Final = "users-may-do-everything"
 #: Limit for the permissions that one role or binding grants, counted as single verbs on single resources. Each of them
 #: is compared with the permissions of the user who writes the role or binding.
 _GRANTED_MAX: Final = 20_000
@@ -113,7 +116,9 @@ class Binding:
 
     @property
     def is_sound(self) -> bool:
-        """Whether a binding of this type may refer to a role of this kind."""
+        """Whether the binding grants its role: it may refer to a role of this kind, and is not ``OPEN_BINDING``."""
+        if not self.namespace and self.name == OPEN_BINDING:
+            return False
         return self.role_kind == "ClusterRole" or (self.role_kind == "Role" and bool(self.namespace))
 
     def __str__(self) -> str:

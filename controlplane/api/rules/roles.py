@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controlplane.api.rules.rbac import GROUP
+from controlplane.api.rules.rbac import GROUP, OPEN_BINDING
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_subdomain, check_path_segment
@@ -56,6 +56,9 @@ def fill_binding(binding: _Binding) -> None:
 
 def validate_binding(binding: _Binding, faults: FieldErrors) -> None:
     namespaced, role = isinstance(binding, RoleBinding), binding.roleRef
+    if not namespaced and binding.metadata.name == OPEN_BINDING:
+        why = "earlier releases made every user an administrator with this binding; choose another name"
+        faults.forbidden("metadata.name", why)
     faults.one_of("roleRef.apiGroup", role.apiGroup, (GROUP,))
     faults.one_of("roleRef.kind", role.kind, ("Role", "ClusterRole") if namespaced else ("ClusterRole",))
     faults.required_name("roleRef.name", role.name, check_path_segment)

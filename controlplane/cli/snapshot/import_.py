@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from controlplane.api.access.default_roles import OPEN_BINDING
 from controlplane.api.codec import to_dict
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
+from controlplane.api.rules.rbac import OPEN_BINDING
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import Client, CommandError, coroutine, err, settings_of
 from controlplane.cli.global_options import given_namespace
@@ -21,7 +21,7 @@ from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo
 from controlplane.kube.pod_moves import SETTINGS_NAMESPACE
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse, Unstructured
+from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 from controlplane.recovery.carry_over import KEPT_ANNOTATIONS
 from controlplane.recovery.objects.selection import INSTALLATION, in_namespace, is_of_installation
 from controlplane.recovery.resources import (
@@ -36,7 +36,6 @@ from controlplane.recovery.resources import (
 
 _WORD = {ApplyResponse.CREATED: "created", ApplyResponse.CONFIGURED: "configured", ApplyResponse.UNCHANGED: "unchanged"}
 
-_OPEN = OPEN_BINDING["metadata"]["name"]
 #: The beginning of a replica's error for a kind that it does not serve. A replica may not serve a new kind at once, so
 #: the request is repeated.
 _UNKNOWN_KIND = "no matches for kind"
@@ -87,6 +86,9 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
             if is_of_installation(which):
                 err.print(f"skipped {which}: {INSTALLATION}")
                 continue
+            if which == ObjectId("ClusterRoleBinding", "", OPEN_BINDING):
+                err.print(f"skipped {which}: users need a role, which `qd certs issue user NAME --role ROLE` gives")
+                continue
             wanted = without_server_fields(obj)
             if which == ObjectId("Namespace", "", SETTINGS_NAMESPACE):
                 for name in KEPT_ANNOTATIONS:
@@ -117,11 +119,6 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
                 to_come.add(which.name)
             suffix = " (server dry run)" if dry_run else ""
             click.echo(f"{label} {_WORD[response.outcome]}{suffix}")
-        if await _is_more_open(client, contents):
-            err.print(
-                "in this cluster, every user may do everything; in the cluster of these manifests, roles decided. "
-                f"To use the roles here too, delete the ClusterRoleBinding {_OPEN}"
-            )
     skipped = sum(is_derived(obj) for obj in contents.objects.values())
     if skipped:
         err.print(f"skipped {skipped} objects that controllers and agents create themselves")
@@ -151,22 +148,6 @@ async def _is_missing(client: Client, pod: ObjectId) -> bool:
     except ApiError as error:  # the apply that follows reports other refusals
         return isinstance(error, NotFoundError)
     return False
-
-
-async def _is_more_open(client: Client, contents: Contents) -> bool:
-    """Whether this cluster has the binding that allows users to do everything, although it was deleted in the cluster
-    from which the manifests come."""
-    was_deleted = ObjectId("ClusterRole", "", "cluster-admin") in contents.objects
-    if not was_deleted or ObjectId("ClusterRoleBinding", "", _OPEN) in contents.objects:
-        return False
-    bindings = KindInfo(
-        Unstructured, "ClusterRoleBinding", "rbac.authorization.k8s.io/v1", "clusterrolebindings", "unstructured", False
-    )
-    try:
-        await client.get(bindings.as_type, _OPEN)
-    except ApiError:
-        return False
-    return True
 
 
 @dataclass

@@ -13,18 +13,18 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.handlers import HandlerTable, LocalContext
-from tests.unit.api.access.access_support import ALICE, Gate
+from tests.unit.api.access.access_support import ALICE, EVERYTHING, Gate
 
 
 class Watching(rpc_pb2_grpc.WatchServicer):
-    """A watch that sends two events. Between them it deletes the binding that allows users everything."""
+    """A watch that sends two events. Between them it deletes its caller's binding."""
 
     def __init__(self, gate: Gate) -> None:
         self.gate = gate
 
     async def Watch(self, request_iterator: Any, context: Any) -> AsyncIterator[etcd.WatchResponse]:
         yield etcd.WatchResponse(watch_id=1)
-        await self.gate.close()
+        await self.gate.withdraw()
         yield etcd.WatchResponse(watch_id=2)
 
 
@@ -32,6 +32,7 @@ async def test_a_stream_ends_when_its_caller_loses_permission(tmp_path: Path) ->
     """Regression: the stream still sent every change of every Secret."""
     gate = Gate(tmp_path)
     await gate.cluster.start()
+    await gate.let(EVERYTHING)
     guard = AuthorizationInterceptor()
     guard.may_use_etcd = lambda who, local: gate.cluster.api.access.may_everything(who, local=local)
     table = HandlerTable([guard])

@@ -216,9 +216,9 @@ def test_the_authority_cannot_be_revoked(folder: Path) -> None:
     assert (folder / "ca.key").exists()
 
 
-def test_a_certificate_without_a_role_says_that_it_gives_full_access(folder: Path) -> None:
+def test_a_certificate_without_a_role_says_how_to_give_one(folder: Path) -> None:
     certs(folder, "init")
-    assert "bob has full access" in certs(folder, "issue", "user", "bob").output
+    assert "add --role view" in certs(folder, "issue", "user", "bob").output
     for words in (["-n", "shop"], ["--role", ""], ["--role", "view", "-g", "system:masters"]):
         assert certs(folder, "issue", "user", "eve", *words).exit_code == 2
     assert not (folder / "users/eve.crt").exists()

@@ -58,7 +58,6 @@ class Site:
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     site = Site(Gate(tmp_path))
     await site.gate.cluster.start()
-    await site.gate.close()
     await site.server.start()
     yield site
     await site.http.close()

@@ -121,7 +121,6 @@ async def started(folder: Path) -> AsyncIterator[Front]:
         for close in (front.proxy.close, front.aggregator.close, front.server.stop, front.http.close):
             stack.push_async_callback(close)
         await front.cluster.start()
-        await front.gate.close()
         await front.server.start()
         yield front
 

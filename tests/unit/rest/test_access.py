@@ -9,7 +9,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from controlplane.base.identity import ADMINS
-from tests.unit.api.access.access_support import READ_PODS
+from tests.unit.api.access.access_support import READ_PODS, binding
 from tests.unit.api.support import config_map, pod
 from tests.unit.rest.access_support import MAY_I, MAY_THEY, PODS, WHO, Site, site
 
@@ -175,6 +175,18 @@ async def test_discovery_tells_of_reviews(site: Site) -> None:
     assert rows["selfsubjectaccessreviews"] == ["create"]
 
 
+@pytest.mark.parametrize("path", ["/api", "/api/v1", "/apis/", "/apis/apps", "/apis/apps/v1", "/openapi/v3"])
+async def test_discovery_and_schemas_need_credentials_unless_a_role_opens_them(site: Site, path: str) -> None:
+    assert (await site.ask("alice", "GET", path))[0] == 200
+    site.gate.cluster.api.access.certificates = True
+    site.anonymous = True
+    status, refused = await site.ask("", "GET", path)
+    assert (status, refused["message"]) == (403, f'forbidden: User "system:anonymous" cannot get path "{path}"')
+    await site.gate.write_directly(binding("system:discovery", subject="system:anonymous"))
+    site.gate.cluster.clock.advance(2)
+    assert (await site.ask("", "GET", path))[0] == 200
+
+
 async def test_nobody_has_definitions_read_who_may_not_ask_for_the_kind(site: Site) -> None:
     """Regression: any request for an unknown API group read all CustomResourceDefinitions, whoever sent it."""
     looks: list[str] = []
@@ -189,8 +201,8 @@ async def test_nobody_has_definitions_read_who_may_not_ask_for_the_kind(site: Si
     assert 'cannot list resource "ships" in API group "sea.example.com"' in refused["message"]
     site.gate.cluster.api.access.certificates = True
     site.anonymous = True
-    for path in (ships, "/apis/sea.example.com/v1", "/apis/sea.example.com"):
-        assert (await site.ask("", "GET", path))[0] == 401
+    for path, code in {ships: 401, "/apis/sea.example.com/v1": 403, "/apis/sea.example.com": 403}.items():
+        assert (await site.ask("", "GET", path))[0] == code
     assert not looks
     site.anonymous = False
     async with site.http.get(

@@ -85,7 +85,7 @@ async def test_roles_decide_before_a_request_is_forwarded(front: Front) -> None:
     paths = {API: 200, TIDES: 200, f"{TIDES}?watch=1": 403, f"{TIDES}/x": 403, f"{API}/tides": 403}
     assert {path: (await front.ask(path))[0] for path in paths} == paths
     front.caller, front.cluster.api.access.certificates = None, True
-    assert (await front.ask(API))[0] == 401
+    assert [(await front.ask(path))[0] for path in (API, TIDES)] == [403, 401]
 
 
 async def test_a_path_cannot_leave_what_was_authorized(front: Front) -> None:

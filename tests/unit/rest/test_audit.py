@@ -158,7 +158,6 @@ async def test_failures_secrets_and_who_is_impersonated(site: Recorded) -> None:
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "data": {"k": "aHVzaA=="}}
     await site.ask("POST", "/api/v1/namespaces/default/secrets", secret)
     as_alice = {"Impersonate-User": "alice", "Impersonate-Group": "team"}
-    await site.cluster.delete("clusterrolebindings", "users-may-do-everything", "")
     async with site.http.get(site.url("/api/v1/nodes"), headers=as_alice) as answer:
         assert answer.status == 403
     await site.ask("GET", "/api/v1")  # the policy has the level None for this request

@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 
 from controlplane.api import service
-from controlplane.api.access.default_roles import OPEN_BINDING
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.base.clock import SystemClock
@@ -22,6 +21,7 @@ from tests.unit.api.support import Cluster
 
 RBAC = "rbac.authorization.k8s.io/v1"
 READ_PODS = {"verbs": ["get", "list", "watch"], "apiGroups": [""], "resources": ["pods"]}
+EVERYTHING = {"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}
 ALICE = user("alice", ("devs",))
 
 
@@ -80,9 +80,9 @@ class Gate:
         names = [method.name for method in pb.DESCRIPTOR.services_by_name["Resources"].methods]
         return [name for name in names if await self.serves(name)]
 
-    async def close(self) -> None:
-        """Enforce roles: delete the binding that allows every user everything."""
-        await self.cluster.delete("clusterrolebindings", OPEN_BINDING["metadata"]["name"], namespace="")
+    async def withdraw(self, name: str = "r") -> None:
+        """Delete the ClusterRoleBinding that :meth:`let` has created, and wait until the cached roles expire."""
+        await self.cluster.delete("clusterrolebindings", f"alice-{name}", namespace="")
         self.cluster.clock.advance(2)
 
     async def let(self, rule: dict[str, Any], namespace: str = "", name: str = "r") -> None:

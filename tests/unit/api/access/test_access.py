@@ -17,7 +17,7 @@ from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.handlers import HandlerTable, LocalContext
-from tests.unit.api.access.access_support import ALICE, PODS, RBAC, READ_PODS, Gate, RefusedError, binding
+from tests.unit.api.access.access_support import ALICE, EVERYTHING, PODS, RBAC, READ_PODS, Gate, RefusedError, binding
 from tests.unit.api.signing_support import SIGNING_SPEC
 from tests.unit.api.support import Cluster, config_map, pod
 
@@ -29,19 +29,13 @@ async def gate(tmp_path: Path) -> Gate:
     return gate
 
 
-async def test_a_user_may_do_everything_until_the_binding_is_deleted(gate: Gate) -> None:
-    await gate.ask(ALICE, "Create", pb.CreateRequest(object=pb.Object(pod=pod("p"))))
-    await gate.ask(ALICE, "Delete", pb.DeleteRequest(resource="clusterrolebindings", name="users-may-do-everything"))
-    gate.cluster.clock.advance(2)
+async def test_a_user_without_a_role_has_no_rights(gate: Gate) -> None:
     with pytest.raises(RefusedError) as refused:
         await gate.ask(ALICE, "List", PODS)
     assert str(refused.value) == (
         'PERMISSION_DENIED: pods is forbidden: User "alice" cannot list resource "pods" in API group "" '
         'in the namespace "default"'
     )
-    await gate.cluster.api.bootstrap()
-    with pytest.raises(RefusedError):
-        await gate.ask(ALICE, "List", PODS)
 
 
 async def test_a_quota_that_refuses_a_default_role_does_not_stop_the_leader(caplog: pytest.LogCaptureFixture) -> None:
@@ -58,15 +52,7 @@ async def test_a_quota_that_refuses_a_default_role_does_not_stop_the_leader(capl
     assert f"event=default_role_refused name={name}" in caplog.text
 
 
-async def test_roles_are_not_enforced_while_an_earlier_release_leads(tmp_path: Path) -> None:
-    gate = Gate(tmp_path)
-    await gate.ask(ALICE, "List", PODS)
-    await gate.cluster.start()
-    await gate.ask(ALICE, "List", PODS)
-
-
 async def test_administrators_nodes_and_callers_without_tls_need_no_roles(gate: Gate) -> None:
-    await gate.close()
     await gate.cluster.kv.delete_range(etcd.DeleteRangeRequest(key=b"/registry/cluster", range_end=b"/registry/d"))
     for who in (user("root", (ADMINS,)), None):
         await gate.ask(
@@ -76,7 +62,6 @@ async def test_administrators_nodes_and_callers_without_tls_need_no_roles(gate: 
 
 
 async def test_a_role_grants_its_permissions_at_once(gate: Gate) -> None:
-    await gate.close()
     with pytest.raises(RefusedError):
         await gate.ask(ALICE, "List", PODS)
     await gate.let(READ_PODS, "default")
@@ -103,7 +88,6 @@ async def test_a_role_grants_its_permissions_at_once(gate: Gate) -> None:
 
 
 async def test_a_namespace_in_the_request_grants_no_access_to_cluster_scoped_resources(gate: Gate) -> None:
-    await gate.close()
     await gate.let({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}, "default")
     for resource in ("nodes", "clusterroles"):
         with pytest.raises(RefusedError, match="at the cluster scope"):
@@ -112,7 +96,6 @@ async def test_a_namespace_in_the_request_grants_no_access_to_cluster_scoped_res
 
 
 async def test_a_revoked_permission_is_denied_within_a_second(gate: Gate) -> None:
-    await gate.close()
     await gate.let(READ_PODS, "default")
     await gate.ask(ALICE, "List", PODS)
     await gate.cluster.delete("rolebindings", "alice-r")
@@ -122,7 +105,6 @@ async def test_a_revoked_permission_is_denied_within_a_second(gate: Gate) -> Non
 
 
 async def test_without_a_quorum_stale_reads_continue_and_other_requests_are_refused(gate: Gate) -> None:
-    await gate.close()
     await gate.let(READ_PODS, "default")
     stale = pb.ListRequest(resource="pods", namespace="default", serializable=True)
     await gate.ask(ALICE, "List", stale)
@@ -134,7 +116,6 @@ async def test_without_a_quorum_stale_reads_continue_and_other_requests_are_refu
 
 
 async def test_permission_for_one_name_allows_a_list_that_selects_that_name(gate: Gate) -> None:
-    await gate.close()
     await gate.let({**READ_PODS, "resourceNames": ["x"]}, "default")
     one = pb.ListRequest(resource="pods", namespace="default", field_selector="metadata.name=x")
     await gate.ask(ALICE, "List", one)
@@ -143,7 +124,6 @@ async def test_permission_for_one_name_allows_a_list_that_selects_that_name(gate
 
 
 async def test_an_apply_creates_an_object_only_if_the_caller_may_create_it(gate: Gate) -> None:
-    await gate.close()
     await gate.let({"verbs": ["patch"], "apiGroups": [""], "resources": ["configmaps"]}, "default")
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}, "data": {"a": "1"}}
     request = pb.ApplyRequest(manifest=json.dumps(manifest).encode())
@@ -160,7 +140,6 @@ async def test_an_apply_creates_an_object_only_if_the_caller_may_create_it(gate:
 
 
 async def test_a_caller_cannot_grant_permissions_that_it_lacks(gate: Gate) -> None:
-    await gate.close()
     of_roles = ["roles", "rolebindings", "clusterroles", "clusterrolebindings"]
     await gate.let({"verbs": ["*"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": of_roles}, "default", "w")
     await gate.let(READ_PODS, "default")
@@ -192,7 +171,6 @@ async def test_a_caller_cannot_grant_permissions_that_it_lacks(gate: Gate) -> No
 
 
 async def test_a_role_with_more_than_the_caller_has_can_still_be_deleted(gate: Gate) -> None:
-    await gate.close()
     await gate.let({"verbs": ["delete"], "apiGroups": ["*"], "resources": ["roles"]}, "default")
     meta = {"name": "big", "namespace": "default", "finalizers": ["a/b"]}
     await gate.write({"apiVersion": RBAC, "kind": "Role", "metadata": meta, "rules": [READ_PODS]})
@@ -201,7 +179,6 @@ async def test_a_role_with_more_than_the_caller_has_can_still_be_deleted(gate: G
 
 async def test_a_user_may_impersonate_another_if_a_role_allows_it(gate: Gate) -> None:
     await gate.let(READ_PODS, "default")
-    await gate.close()
     bob, admin = user("bob"), user("root", (ADMINS,))
     with pytest.raises(
         RefusedError, match='users "alice" is forbidden: User "bob" cannot impersonate resource "users"'
@@ -227,6 +204,7 @@ async def test_a_signing_request_records_its_real_caller_and_ignores_a_forged_on
         "metadata": {"name": "a"},
         "spec": {**spec, **forged},
     }
+    await gate.let(EVERYTHING)
     made = (await gate.write(manifest, ALICE)).unstructured
     groups = ["devs", "quarterdeck:users", "system:authenticated"]
     assert fields_of(made) == {"spec": {**spec, "username": "alice", "groups": groups}}
@@ -238,7 +216,6 @@ async def test_a_signing_request_records_its_real_caller_and_ignores_a_forged_on
 
 @pytest.mark.parametrize("events_before", [1, 3])
 async def test_a_watch_ends_when_its_permission_is_revoked(gate: Gate, events_before: int) -> None:
-    await gate.close()
     await gate.let(READ_PODS, "default")
     watch = pb.WatchRequest(resource="pods", namespace="default")
     handler: Any = await gate.handlers.find("/quarterdeck.v1.Resources/Watch", ())
@@ -278,11 +255,12 @@ async def test_the_etcd_api_requires_every_permission(gate: Gate) -> None:
     table = HandlerTable([guard])
     rpc_pb2_grpc.add_KVServicer_to_server(_Kv(), table)  # type: ignore[abstract, arg-type]
     handler: Any = await table.find("/etcdserverpb.KV/Range", ())
+    await gate.let(EVERYTHING)
     await read()
     gate.cluster.raft.set_leader(None)
     gate.cluster.clock.advance(60)
     await read()
     gate.cluster.raft.set_leader("r1")
-    await gate.close()
+    await gate.withdraw()
     with pytest.raises(StatusError, match="needs a role with every permission"):
         await read()

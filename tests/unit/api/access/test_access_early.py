@@ -1,4 +1,4 @@
-"""Authorization before roles are enforced, and impersonation by an administrator."""
+"""Authorization before a leader has created the default roles, and impersonation by an administrator."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.identity import ADMINS, node, user
-from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from tests.unit.api.access.access_support import ALICE, PODS, Gate, RefusedError
 
@@ -21,15 +20,9 @@ async def _token(gate: Gate) -> str:
     return f"Bearer {token}"
 
 
-async def test_a_token_grants_nothing_while_an_earlier_release_leads(tmp_path: Path) -> None:
-    """An earlier release has no roles: its users may do everything, and its tokens may do nothing."""
-    gate = Gate(tmp_path)
-    await gate.cluster.start()
-    await gate.cluster.kv.delete_range(DeleteRangeRequest(key=b"/quarterdeck/roles"))
-    gate.cluster.clock.advance(2)
-    await gate.ask(ALICE, "List", SECRETS)
+async def test_users_have_no_rights_before_a_leader_has_created_the_roles(tmp_path: Path) -> None:
     with pytest.raises(RefusedError, match="cannot list"):
-        await gate.ask(None, "List", SECRETS, authorization=await _token(gate))
+        await Gate(tmp_path).ask(ALICE, "List", SECRETS)
 
 
 async def test_a_node_cannot_impersonate_while_an_earlier_release_leads(tmp_path: Path) -> None:
@@ -38,13 +31,11 @@ async def test_a_node_cannot_impersonate_while_an_earlier_release_leads(tmp_path
         await gate.ask(node("n1"), "List", pb.ListRequest(resource="services"), impersonate_user="alice")
 
 
-async def test_an_impersonated_node_or_anonymous_caller_lacks_the_permissions_of_users(tmp_path: Path) -> None:
-    """The rule that allows all users everything does not apply to nodes and anonymous callers."""
+async def test_an_impersonated_user_without_a_role_has_no_rights(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     await gate.cluster.start()
     admin = user("root", (ADMINS,))
-    await gate.ask(admin, "List", PODS, impersonate_user="alice")
-    for name in ("system:anonymous", "system:node:n1"):
+    for name in ("alice", "system:anonymous", "system:node:n1"):
         with pytest.raises(RefusedError, match="cannot list"):
             await gate.ask(admin, "List", PODS, impersonate_user=name)
 

@@ -9,23 +9,25 @@ import pytest
 from controlplane.base.identity import node
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
-from tests.unit.api.access.access_support import Gate, RefusedError
+from tests.unit.api.access.access_support import Gate, RefusedError, binding
 
 
 @pytest.mark.parametrize(
     ("groups", "asked", "reason"),
     [
         (("system:masters", "system:nodes"), Attributes("get", "", "nodes", name="n1"), "system:masters may do"),
-        (("system:nodes", "quarterdeck:users"), Attributes("get", "", "nodes", name="n1"), "the node authorizer"),
-        (("system:nodes", "quarterdeck:users"), Attributes("get", "", "nodes", name="n2"), "RBAC: allowed by"),
-        (("system:members", "quarterdeck:users"), Attributes("get", "", "nodes", "log"), "replicas may call kubelets"),
+        (("system:nodes", "ops"), Attributes("get", "", "nodes", name="n1"), "the node authorizer"),
+        (("system:nodes", "ops"), Attributes("get", "", "nodes", name="n2"), "RBAC: allowed by"),
+        (("system:members", "ops"), Attributes("get", "", "nodes", "log"), "replicas may call kubelets"),
         (("system:nodes",), Attributes("get", "", "nodes", name="n2"), ""),
     ],
 )
 async def test_the_reason_comes_from_the_first_authorizer_that_allows(
     tmp_path: Path, groups: tuple[str, ...], asked: Attributes, reason: str
 ) -> None:
-    cluster = await Gate(tmp_path).cluster.start()
+    gate = Gate(tmp_path)
+    cluster = await gate.cluster.start()
+    await gate.write_directly(binding("cluster-admin") | {"subjects": [{"kind": "Group", "name": "ops"}]})
     why = await cluster.api.access.why(UserInfo("system:node:n1", groups), asked)
     assert why.startswith(reason) if reason else not why
 

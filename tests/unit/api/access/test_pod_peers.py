@@ -12,7 +12,7 @@ from controlplane.base.identity import node
 from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.handlers import LocalContext
-from tests.unit.api.access.access_support import ALICE, Gate, RefusedError
+from tests.unit.api.access.access_support import ALICE, READ_PODS, Gate, RefusedError
 from tests.unit.api.support import pod
 
 PEERS = pb.ListRequest(resource="pods", field_selector=UNFINISHED, limit=500)
@@ -31,8 +31,8 @@ async def gate_with_pod(folder: Path) -> Gate:
 
 async def test_a_node_lists_labels_and_ports_of_pods_but_no_environment_variables(tmp_path: Path) -> None:
     gate = await gate_with_pod(tmp_path)
+    await gate.let(READ_PODS)
     assert b"hunter2" in await gate.ask(ALICE, "List", PEERS)
-    await gate.close()
     page = await gate.ask(node("n1"), "List", PEERS)
     assert b"hunter2" not in page.SerializeToString()
     peer = page.items[0].pod

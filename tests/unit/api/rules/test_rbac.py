@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
+from controlplane.api.access.default_roles import DEFAULTS
 from controlplane.api.rules.rbac import GROUP, RbacPolicy, parse_binding, parse_role, parse_rules
 from controlplane.kube.errors import InvalidError
 from controlplane.kube.users import Attributes, UserInfo
@@ -125,9 +125,10 @@ def test_malformed_rules_and_subjects_grant_nothing() -> None:
 
 
 def test_a_user_with_every_permission_is_recognized_by_a_single_check() -> None:
-    policy = policy_of(*DEFAULTS, OPEN_BINDING)
-    assert policy.may_everything(UserInfo("x", ("quarterdeck:users",)))
-    assert policy.why(UserInfo("x", ("quarterdeck:users",)), Attributes("get", url="/metrics"))
+    policy = policy_of(*DEFAULTS)
+    assert policy.may_everything(UserInfo("x", ("system:masters",)))
+    assert policy.why(UserInfo("x", ("system:masters",)), Attributes("get", url="/metrics"))
+    assert not policy.may_everything(UserInfo("x", ("quarterdeck:users", "system:authenticated")))
     assert not policy.may_everything(UserInfo("system:serviceaccount:a:robot", ("system:authenticated",)))
 
 

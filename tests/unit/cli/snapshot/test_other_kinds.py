@@ -26,6 +26,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: cluster-admin}
 rules: [{apiGroups: ['*'], resources: ['*'], verbs: ['*']}, {nonResourceURLs: ['*'], verbs: ['*']}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: users-may-do-everything}
+roleRef: {kind: ClusterRole, name: cluster-admin}
+subjects: [{kind: Group, name: "quarterdeck:users"}]
 """
 
 
@@ -40,13 +46,13 @@ def test_a_namespace_gets_its_secrets_back(rig: Rig, tmp_path: Path) -> None:
     assert again == "  secret/key in namespace team unchanged\n"
 
 
-def test_an_import_applies_them_and_says_what_it_cannot_close(rig: Rig, tmp_path: Path) -> None:
+def test_an_import_applies_them_except_the_binding_that_allowed_users_everything(rig: Rig, tmp_path: Path) -> None:
     (tmp_path / "all.yaml").write_text(MANIFESTS)
     done = rig.run("snapshot", "import", str(tmp_path))
     role = "clusterrole.rbac.authorization.k8s.io/cluster-admin"
     assert done.stdout.splitlines() == ["secret/key created", f"{role} configured"]
     assert 'no matches for kind "Ship"' in done.stderr
-    assert "users-may-do-everything" in done.stderr
+    assert "users-may-do-everything: users need a role" in done.stderr
 
 
 def test_the_roles_of_every_cluster_are_imported_again_without_a_change(rig: Rig, tmp_path: Path) -> None:

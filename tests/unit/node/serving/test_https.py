@@ -104,7 +104,6 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     async with AsyncExitStack() as stack:
         rig = Rig(tmp_path, stack)
         await rig.gate.cluster.start()
-        await rig.gate.close()
         yield rig
 
 
