@@ -356,9 +356,9 @@ class Access:
                 raise error
 
     def restrict_node(self, request: Request, kind: Kind, new: Any, old: Any) -> None:
-        """Raise ApiError (Forbidden) if a kubelet's write exceeds its node. See :meth:`admit` for the arguments."""
+        """Raise ApiError (Forbidden) if a node's write exceeds its node, whatever its roles. See :meth:`admit`."""
         caller = request.caller
-        if caller.limited and (node := node_of(caller.user)) and (problem := why_restricted(node, kind, new, old)):
+        if (node := node_of(caller.user)) and (problem := why_restricted(node, kind, new, old)):
             note_denied("kubelet", str(caller), request.operation.verb, problem)
             raise _refused(kind.qualified, new.metadata.name, problem)
 

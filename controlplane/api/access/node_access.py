@@ -90,9 +90,23 @@ def why_no_mirror(node: str, pod: Pod) -> str:
         return f"the pod is bound to node {pod.spec.nodeName[:64]!r}"
     if meta.finalizers or any((one.kind, one.name) != ("Node", node) for one in meta.ownerReferences):
         return "a mirror pod may have no finalizers, and no owner except its Node"
-    if pod.spec.serviceAccountName or claims_of(pod) or any(_secrets_of(pod.spec)) or any(_config_maps_of(pod.spec)):
+    if _refers_to_objects(pod):
         return "a static pod may not refer to other objects"
+    # A ReplicaSet would adopt a pod without a controller, and delete one of its real pods.
+    if [(one.controller, one.blockOwnerDeletion) for one in meta.ownerReferences] != [(True, False)]:
+        return "a node can create only pods whose controller is its Node, without blockOwnerDeletion"
     return ""
+
+
+def _refers_to_objects(pod: Pod) -> bool:
+    spec = pod.spec
+    sources = (one for volume in spec.volumes for one in volume.volumeSource.projected.sources)
+    return (
+        any((spec.serviceAccountName, spec.imagePullSecrets, spec.resourceClaims, claims_of(pod)))
+        or any(chain(_secrets_of(spec), _config_maps_of(spec)))
+        or any(volume.volumeSource.HasField("csi") for volume in spec.volumes)
+        or any(field.name != "downwardAPI" for one in sources for field, _ in one.ListFields())
+    )
 
 
 async def _why_not_replaced(node: str, meta: Any, calls: ResourceCalls) -> str:

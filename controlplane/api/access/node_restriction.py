@@ -1,24 +1,27 @@
-"""The node restriction: what a kubelet may write into the objects that it is allowed to change.
+"""The node restriction: what a node may write into the objects that it is allowed to change, in every protocol.
 
 The rules are those of Kubernetes' admission plugin NodeRestriction, and some for our pod network and Ingress servers.
+The API refuses a write that breaks them. An agent's session drops the offending part, so that the node keeps working.
 This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import filterfalse
 from typing import Any, Final
 
 from controlplane.api.access.node_access import why_no_mirror
 from controlplane.api.kind import Kind
 from controlplane.kube.encoding.jsonpb import to_json
-from controlplane.kube.ingresses import EXCLUDED_LABEL
-from controlplane.kube.objects import MIRROR_ANNOTATION
-from controlplane.pb.k8s.core_v1_pb2 import Event, Node, PersistentVolumeClaim, Pod
+from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
+from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
+from controlplane.kube.objects import AGENT_HTTP_PORT, MIRROR_ANNOTATION
+from controlplane.pb.k8s.core_v1_pb2 import Event, Node, PersistentVolumeClaim, Pod, PodStatus
 
-__all__ = ["why_restricted"]
+__all__ = ["device_claims", "may_annotate", "may_label", "why_restricted"]
 
-#: Labels of Kubernetes' own domains that a kubelet may set.
+#: Labels of Kubernetes' own domains that a node may set.
 _LABELS: Final = frozenset(
     {
         "kubernetes.io/arch", "kubernetes.io/hostname", "kubernetes.io/os", "beta.kubernetes.io/arch",
@@ -28,8 +31,33 @@ _LABELS: Final = frozenset(
 )  # fmt: skip
 _OPEN_DOMAINS: Final = (".kubelet.kubernetes.io", ".node.kubernetes.io")
 _RESERVED_DOMAINS: Final = (".kubernetes.io", ".k8s.io")
-#: The prefix of the annotations with which agents attract the traffic of pods and Ingresses.
-_AGENT_PREFIX: Final = "quarterdeck.dev/"
+_OUR_PREFIX: Final = "quarterdeck.dev/"
+#: With these annotations, agents attract the traffic of pods and Ingresses. Our others belong to controllers.
+_OF_AGENTS: Final = frozenset(
+    {AGENT_HTTP_PORT, PROXY_ANNOTATION, SUPPORT_ANNOTATION, "quarterdeck.dev/pod-network-address"}
+)
+
+
+def may_label(key: str) -> bool:
+    """Return whether a node may set a label on itself. The other labels can decide where sensitive pods run."""
+    domain = f".{key.rpartition('/')[0]}"
+    return key in _LABELS or domain.endswith(_OPEN_DOMAINS) or not domain.endswith(_RESERVED_DOMAINS)
+
+
+def may_annotate(key: str, *, is_agent: bool) -> bool:
+    """Return whether a node may set an annotation on itself."""
+    return not key.startswith(_OUR_PREFIX) or (is_agent and key in _OF_AGENTS)
+
+
+def device_claims(status: PodStatus) -> PodStatus:
+    """Return the part of a pod's status that grants it devices. A node may not change that part."""
+    claims = PodStatus(
+        resourceClaimStatuses=status.resourceClaimStatuses,
+        nodeAllocatableResourceClaimStatuses=status.nodeAllocatableResourceClaimStatuses,
+    )
+    if status.HasField("extendedResourceClaimStatus"):
+        claims.extendedResourceClaimStatus.CopyFrom(status.extendedResourceClaimStatus)
+    return claims
 
 
 def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
@@ -39,7 +67,7 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
     """
     match kind.qualified:
         case "pods":
-            return _why_not_new_pod(node, new) if old is None else _why_not_pod(node, new, old)
+            return why_no_mirror(node, new) if old is None else _why_not_pod(node, new, old)
         case "events":
             return _why_not_event(node, new, old)
         case "nodes" | "leases.coordination.k8s.io" | "csinodes.storage.k8s.io" if new.metadata.name != node:
@@ -60,17 +88,6 @@ def _without_size(claim: PersistentVolumeClaim) -> dict[str, Any]:
     return to_json(rest)
 
 
-def _why_not_new_pod(node: str, new: Pod) -> str:
-    if new.spec.imagePullSecrets:
-        return f'node "{node}" cannot create pods that refer to Secrets'
-    if why := why_no_mirror(node, new):
-        return why
-    # A ReplicaSet would adopt a pod without a controller, and delete one of its real pods.
-    if not any(owner.controller for owner in new.metadata.ownerReferences):
-        return f'node "{node}" can create only pods whose controller is its Node'
-    return ""
-
-
 def _why_not_pod(node: str, new: Pod, old: Pod) -> str:
     if old.spec.nodeName != node:
         return f'node "{node}" can change only pods with spec.nodeName set to itself'
@@ -79,6 +96,8 @@ def _why_not_pod(node: str, new: Pod, old: Pod) -> str:
     # Without the annotation, the node would get Secrets and tokens for a pod that it wrote itself.
     if MIRROR_ANNOTATION in _changed(new.metadata.annotations, old.metadata.annotations):
         return f'node "{node}" cannot add, change or remove the mirror pod annotation'
+    if device_claims(new.status) != device_claims(old.status):
+        return f'node "{node}" cannot update the resource claim statuses of a pod'
     return ""
 
 
@@ -99,22 +118,17 @@ def _why_not_node(node: str, new: Node, old: Node | None) -> str:
     # Other nodes route this range to the node, so it could receive the traffic of their pods.
     if (new.spec.podCIDR, list(new.spec.podCIDRs)) != (before.spec.podCIDR, list(before.spec.podCIDRs)):
         return f'node "{node}" is not allowed to choose its podCIDR'
-    if refused := sorted(filter(_is_reserved, _changed(new.metadata.labels, before.metadata.labels))):
+    if refused := sorted(filterfalse(may_label, _changed(new.metadata.labels, before.metadata.labels))):
         return f'node "{node}" is not allowed to modify labels: {", ".join(refused[:10])}'
     # This label keeps the TLS Secrets of Ingresses from the node.
     if EXCLUDED_LABEL in before.metadata.labels and EXCLUDED_LABEL not in new.metadata.labels:
         return f'node "{node}" is not allowed to remove the label {EXCLUDED_LABEL}'
-    if any(key.startswith(_AGENT_PREFIX) for key in _changed(new.metadata.annotations, before.metadata.annotations)):
-        return f'node "{node}" is not allowed to modify annotations that begin with {_AGENT_PREFIX}'
+    annotations = _changed(new.metadata.annotations, before.metadata.annotations)
+    if not all(may_annotate(key, is_agent=False) for key in annotations):
+        return f'node "{node}" is not allowed to modify annotations that begin with {_OUR_PREFIX}'
     return ""
 
 
 def _changed(new: Mapping[str, str], old: Mapping[str, str]) -> set[str]:
     """Return the keys that were added, changed or removed."""
     return {key for key, _ in set(new.items()) ^ set(old.items())}
-
-
-def _is_reserved(label: str) -> bool:
-    """Return whether only administrators may set a label, because it can decide where sensitive pods run."""
-    domain = f".{label.rpartition('/')[0]}"
-    return domain.endswith(_RESERVED_DOMAINS) and not domain.endswith(_OPEN_DOMAINS) and label not in _LABELS

@@ -1,11 +1,10 @@
 """Create and update the Node object of an agent from its Hello message.
 
-The agent sets its labels, annotations, capacity, allocatable, addresses, node info and daemon endpoints. It may not set
-labels with the prefix ``node-restriction.kubernetes.io/``, because administrators use them to isolate workloads. The
-agent's taints apply only when the Node is created. Later, taints, cordon and conditions belong to others and are kept,
-except those for a shortage of resources (``node_pressure``). Only a Node without a Ready condition gets one, so that
-pods can be scheduled to it at once. If nothing has changed, nothing is written: after a fail-over, thousands of agents
-register within a second.
+The agent sets its capacity, allocatable, addresses, node info and daemon endpoints, and the labels and annotations that
+``node_restriction`` allows. The agent's taints apply only when the Node is created. Later, taints, cordon and
+conditions belong to others and are kept, except those for a shortage of resources (``node_pressure``). Only a Node
+without a Ready condition gets one, so that pods can be scheduled to it at once. If nothing has changed, nothing is
+written: after a fail-over, thousands of agents register within a second.
 
 Extended resources, such as ``example.com/dongle``, that others add to the capacity are kept and become allocatable.
 """
@@ -16,6 +15,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
+from controlplane.api.access.node_restriction import may_annotate, may_label
 from controlplane.api.nodes.node_pressure import pressures_of, set_pressure_conditions, set_pressure_taints
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.api.patches.manifests import LAST_APPLIED
@@ -42,8 +42,6 @@ __all__ = ["NodeRegistration", "has_unapplied_capacity", "labels_of"]
 
 log = logging.getLogger("quarterdeck.sessions")
 
-#: Nodes may not set labels whose prefix is this domain or one of its subdomains, as in Kubernetes' NodeRestriction.
-_RESTRICTED: Final = ".node-restriction.kubernetes.io"
 #: Number of attempts to update a Node that others keep changing.
 _ROUNDS_MAX: Final = 10
 _PROBLEM_CHARS_MAX: Final = 1024
@@ -166,8 +164,7 @@ def _extended(quantities: Mapping[str, Quantity]) -> dict[str, str]:
 
 def labels_of(said: core_v1_pb2.Node) -> dict[str, str]:
     """The labels that the agent may set."""
-    given = said.metadata.labels.items()
-    return {key: value for key, value in given if not f".{key}".partition("/")[0].endswith(_RESTRICTED)}
+    return {key: value for key, value in said.metadata.labels.items() if may_label(key)}
 
 
 def _describe(node: core_v1_pb2.Node, said: core_v1_pb2.Node) -> None:
@@ -183,7 +180,9 @@ def _describe(node: core_v1_pb2.Node, said: core_v1_pb2.Node) -> None:
         )
     node.metadata.annotations.pop(STOPPED_ANNOTATION, None)
     for key, value in said.metadata.annotations.items():
-        if key != LAST_APPLIED:
+        if not may_annotate(key, is_agent=True):
+            log.warning("event=annotation_refused node=%s annotation=%r", node.metadata.name, key[:300])
+        elif key != LAST_APPLIED:
             node.metadata.annotations[key] = value
 
 

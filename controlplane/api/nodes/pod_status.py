@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from controlplane.api.access.node_restriction import device_claims
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
 from controlplane.base.cancellation import TaskGroup
@@ -192,10 +193,9 @@ def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus
         status.qosClass = stored.qosClass
     if stored.HasField("nominatedNodeName"):
         status.nominatedNodeName = stored.nominatedNodeName
-    if not status.resourceClaimStatuses:
-        status.resourceClaimStatuses.extend(stored.resourceClaimStatuses)
-    if stored.HasField("extendedResourceClaimStatus"):
-        status.extendedResourceClaimStatus.CopyFrom(stored.extendedResourceClaimStatus)
+    for field, _ in device_claims(reported).ListFields():
+        status.ClearField(field.name)  # type: ignore[arg-type]
+    status.MergeFrom(device_claims(stored))
     if stored.HasField("startTime") and not status.HasField("startTime"):
         status.startTime.CopyFrom(stored.startTime)
     return status

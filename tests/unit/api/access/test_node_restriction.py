@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from controlplane.api.access.node_access import why_never_for_agent, why_not_for_agent
+from controlplane.api.access.node_restriction import may_annotate, why_restricted
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.base.identity import node
 from controlplane.client.interface import InvalidError
+from controlplane.network.plan import ADDRESS_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from tests.unit.api.access.access_support import Gate, RefusedError
@@ -48,6 +50,47 @@ async def test_an_agent_cannot_set_labels_that_isolate_workloads(rig: Rig, caplo
     await rig.client.update(stored)
     await rig.agent("n1", boot_id="b2").hello(**{RESTRICTED: "yes", "zone": "b"})
     assert dict((await rig.client.get(Node, "n1")).metadata.labels) == {"zone": "b", RESTRICTED: "no"}
+
+
+@pytest.mark.parametrize(
+    ("field", "key", "is_allowed"),
+    [
+        ("labels", "node-role.kubernetes.io/control-plane", False),
+        ("labels", "kubernetes.io/role", False),
+        ("labels", "example.k8s.io/a", False),
+        ("labels", "node.kubernetes.io/pool", True),
+        ("labels", "topology.kubernetes.io/zone", True),
+        ("labels", "notkubernetes.io/a", True),
+        ("annotations", "quarterdeck.dev/stopped", False),
+        ("annotations", "quarterdeck.dev/removal-requested", False),
+        ("annotations", "example.com/a", True),
+    ],
+)
+async def test_a_session_and_the_api_let_a_node_set_the_same_keys(rig: Rig, field: str, key: str, is_allowed) -> None:
+    said = Node(metadata={"name": "n1", field: {key: "a"}})
+    hello = node_pb2.Hello(node_name="n1", node=said, protocol_version=1)
+    await rig.agent("n1").send(node_pb2.AgentMessage(hello=hello))
+    assert (key in getattr((await rig.client.get(Node, "n1")).metadata, field)) == is_allowed
+    assert (not why_restricted("n1", kind_of_resource("nodes"), said, None)) == is_allowed
+
+
+def test_only_agents_may_publish_the_address_of_their_tunnel() -> None:
+    assert may_annotate(ADDRESS_ANNOTATION, is_agent=True)
+    assert not may_annotate(ADDRESS_ANNOTATION, is_agent=False)
+
+
+async def test_a_node_cannot_give_its_pod_devices_in_either_protocol(rig: Rig) -> None:
+    await rig.agent("n1").hello()
+    mine = await rig.bound_pod("p", "n1")
+    status = PodStatus(phase="Running", extendedResourceClaimStatus={"resourceClaimName": "of-others"})
+    status.resourceClaimStatuses.add(name="gpu", resourceClaimName="of-others")
+    report = node_pb2.PodStatusReport(namespace="default", name="p", uid=mine.metadata.uid, status=status)
+    await rig.agents[0].report(1, report)
+    stored = await rig.client.get(Pod, "p", namespace="default")
+    assert stored.status.phase == "Running"
+    assert b"of-others" not in stored.SerializeToString()
+    changed = Pod(metadata=mine.metadata, spec=mine.spec, status=status)
+    assert "resource claim statuses" in why_restricted("n1", kind_of_resource("pods"), changed, mine)
 
 
 async def test_a_reported_pod_address_must_be_an_ip_address(rig: Rig) -> None:
@@ -224,6 +267,7 @@ async def test_a_node_gets_no_other_secrets_and_tokens(
 def _mirror(**changes: Any) -> Pod:
     mirror = pod("web-n1", node="n1")
     mirror.metadata.annotations["kubernetes.io/config.mirror"] = "1"
+    mirror.metadata.ownerReferences.add(apiVersion="v1", kind="Node", name="n1", uid="1", controller=True)
     for field, value in changes.items():
         setattr(mirror.spec, field, value)
     return mirror
@@ -237,7 +281,12 @@ def test_a_node_may_create_only_mirror_pods() -> None:
     secretive, owned = _mirror(), _mirror()
     secretive.spec.volumes.add(name="s").volumeSource.secret.secretName = "of-others"
     owned.metadata.ownerReferences.add(kind="Node", name="n2", uid="1")
+    pulling, ownerless = _mirror(), _mirror()
+    pulling.spec.imagePullSecrets.add(name="of-others")
+    ownerless.metadata.ClearField("ownerReferences")
     for wanted, why in (
+        (pulling, "may not refer to other objects"),
+        (ownerless, "whose controller is its Node"),
         (pod("web", node="n1"), "may create only the mirror pods"),
         (_mirror(nodeName="n2"), "is bound to node 'n2'"),
         (_mirror(serviceAccountName="admin"), "may not refer to other objects"),
