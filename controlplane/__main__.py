@@ -25,6 +25,7 @@ import click
 
 from controlplane.base.autoscaler_settings import AutoscalerSettings, autoscaler_options
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.plaintext import insecure_option
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
 from controlplane.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
@@ -69,7 +70,8 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting(
     "--node-heartbeat-ms", type=int, help="Interval of the agents' heartbeats; by default 500, more above 100 nodes."
 )
-@click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
+# Until its upgrade, a running `qd server` of 0.9.0 restarts the installed replica with this flag.
+@click.option("--private-metrics", is_flag=True, hidden=True, expose_value=False)
 @_setting("--shutdown-delay-ms", help="Serve this long after SIGTERM, until proxies use the other replicas.")
 @_setting("--shutdown-grace-ms", help="Then wait this much longer for open requests, such as watches; up to 60000.")
 @_setting("--snapshot-entries", help="Log entries between two snapshots of a small state.")
@@ -147,6 +149,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @click.option("--tls-ca", type=_FILE, help="CA certificate (PEM) of peers, clients and agents; turns TLS on.")
 @click.option("--tls-cert", type=_FILE, help="This member's certificate.")
 @click.option("--tls-key", type=_FILE, help="Private key of --tls-cert.")
+@insecure_option
 @click.option("--accept-tokens", is_flag=True, help="With TLS: accept service account tokens instead of certificates.")
 @click.option("--store", help="Keep the state in this etcd cluster instead: etcd://HOST:PORT,HOST:PORT.")
 @click.option("--store-ca", type=_FILE, help="Its CA certificate (PEM); turns TLS on.")
@@ -178,7 +181,6 @@ def main(
     node_heartbeat_ms: int | None,
     shutdown_delay_ms: int,
     shutdown_grace_ms: int,
-    private_metrics: bool,
     snapshot_entries: int,
     disk_reserve_bytes: int,
     quota_backend_bytes: int,
@@ -209,6 +211,7 @@ def main(
     tls_ca: Path | None,
     tls_cert: Path | None,
     tls_key: Path | None,
+    insecure_without_tls: bool,
     accept_tokens: bool,
     non_voting: bool,
     store: str | None,
@@ -260,7 +263,6 @@ def main(
             node_heartbeat_ms=node_heartbeat_ms,
             shutdown_delay_ms=shutdown_delay_ms,
             shutdown_grace_ms=shutdown_grace_ms,
-            private_metrics=private_metrics,
             snapshot_entries=snapshot_entries,
             disk_reserve_bytes=disk_reserve_bytes,
             quota_backend_bytes=quota_backend_bytes,
@@ -274,6 +276,7 @@ def main(
             initial_cluster_state=initial_cluster_state,
             join=tuple(filter(None, join.split(","))),
             tls=TlsFiles.of(tls_ca, tls_cert, tls_key),
+            insecure_without_tls=insecure_without_tls,
             accept_tokens=accept_tokens,
             non_voting=non_voting,
             dial=parse_dial(dial),

@@ -19,6 +19,7 @@ from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
 from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention, split_address
+from controlplane.base.plaintext import INSECURE_FLAG, check_loopback
 from controlplane.external.config import LEASE_TTL_S, StoreConfig
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig
@@ -108,6 +109,7 @@ class ReplicaConfig:
         tls: the certificate authority, and this member's certificate and key. Peers, clients and agents must then have
             certificates of that authority. None: connections are not encrypted, and every client that reaches a port is
             trusted.
+        insecure_without_tls: whether a replica without ``tls`` may use addresses outside loopback.
         accept_tokens: whether clients may use a service account's token instead of a certificate. Then clients without
             a certificate can complete the TLS handshake of the client and HTTP ports, but all their requests without a
             valid token are refused. Only with the front "h2".
@@ -172,6 +174,7 @@ class ReplicaConfig:
     disk_reserve_bytes: int = 0
     store_lease_s: int = LEASE_TTL_S
     private_metrics: bool = False
+    insecure_without_tls: bool = False
     shutdown_grace_ms: int = 0
     local_folder: Path | None = None
 
@@ -196,6 +199,8 @@ class ReplicaConfig:
             flags.append("--no-scheduler")
         if self.accept_tokens:
             flags.append("--accept-tokens")
+        if self.insecure_without_tls:
+            flags.append(INSECURE_FLAG)
         if self.encryption_provider_config is not None:
             flags += ["--encryption-provider-config", str(self.encryption_provider_config)]
         if self.lost_encryption_keys:
@@ -236,10 +241,12 @@ class ReplicaConfig:
             raise ConfigError(f"election maximum {self.election_ms_max} ms: want more than {self.election_ms_min} ms")
         if self.initial_cluster_state not in ("new", "existing"):
             raise ConfigError(f"initial cluster state {self.initial_cluster_state!r}: want new or existing")
-        for address in (address for pair in self.dial for address in pair):
+        others = [*(address for pair in self.dial for address in pair), *self.join]
+        others += filter(None, (self.listen_peer, self.listen_client, self.listen_metrics))
+        for address in others:
             split_address(address)
-        for endpoint in (*self.join, *filter(None, (self.listen_peer, self.listen_client, self.listen_metrics))):
-            split_address(endpoint)
+        if self.tls is None and not self.insecure_without_tls:
+            check_loopback([*addresses, *others])
         if self.join and self.initial_cluster_state == "new":
             raise ConfigError("--join needs --initial-cluster-state existing: it adds a member to a running cluster")
         if self.non_voting and self.store is not None:

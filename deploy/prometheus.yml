@@ -1,5 +1,6 @@
 # Scrapes a local cluster of three replicas and three nodes at the default PORT_BASE (7400), with fixed targets.
-# For any other cluster, and for discovery of added nodes, use qd prometheus or make prometheus.
+# It has no certificate, so with TLS it gets no series that name objects, such as pods.
+# For these, for any other cluster, and for discovery of added nodes, use qd prometheus or make prometheus.
 #   prometheus --config.file=deploy/prometheus.yml --web.listen-address=127.0.0.1:9090 --storage.tsdb.path=/tmp/qd-prometheus
 #
 # One process has several roles but is scraped only once. Its job has the name that dashboards for its main role expect.

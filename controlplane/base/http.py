@@ -67,8 +67,11 @@ _LAST_DATA_S = 1.0
 _QUIET_S = 0.3
 
 _READERS = frozenset(("organizationName", group) for group in (ADMINS, MEMBERS, METRICS_READERS))
-_NAMESPACE = re.compile(rb'namespace="[^"]')
-_HIDDEN = b"# Series with a namespace are omitted: they need the certificate that `qd prometheus` configures.\n"
+#: Matches the series that name an object in a namespace, a FlowSchema, a webhook or a custom kind.
+_NAMES_OBJECT = re.compile(
+    rb'namespace="[^"]|flow_schema="|^apiserver_admission_webhook_|group="[^".]*\.[^"]*(?<!\.k8s\.io)"'
+)
+_HIDDEN = b"# Series that name objects are omitted: they need the certificate that `qd prometheus` configures.\n"
 
 #: Default ports. Clients may include them in Origin and omit them in Host.
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -114,8 +117,8 @@ class ObservabilityServer:
         body_bytes_max: maximum size of a request body.
         versions: additional fields of ``/version``.
         wrap_version: wraps the routes of ``/version``, for example to add headers.
-        tls: context for clients that use TLS. None: such connections are closed.
-        private_metrics: series with a namespace need the certificate of Prometheus, a replica or an administrator.
+        tls: context for clients that use TLS. None: such connections are closed. With TLS, series that name objects
+            need the certificate of Prometheus, a replica or an administrator.
         outcomes: metrics that count the results of the checks.
         sends_away: tells whether clients should connect again after each answer, so that they reach another server.
     """
@@ -140,7 +143,6 @@ class ObservabilityServer:
         sends_away: Callable[[], bool] = lambda: False,
     ) -> None:
         self._sends_away = sends_away
-        self._private_metrics = private_metrics
         self._outcomes = outcomes
         self._host, self._port = split_address(listen)
         self._ready = dict(ready)
@@ -247,7 +249,7 @@ class ObservabilityServer:
     def _own_paths(self) -> web.Application:
         app = web.Application(client_max_size=self._body_bytes_max, middlewares=[self._before_handler])
         app.on_response_prepare.append(self._before_headers)
-        if self._private_metrics:
+        if self._tls is not None:
             app.middlewares.append(_hide_workloads)
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/health", self._health)
@@ -364,7 +366,7 @@ class ObservabilityServer:
 async def _hide_workloads(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Omit the series that name pods, images, claims and other objects in namespaces. Only the caller's certificate
+    """Omit the series that name pods, images, claims and other objects of users. Only the caller's certificate
     decides, so that Prometheus gets them even without a majority."""
     response = await handler(request)
     if request.path.startswith("/metrics") and isinstance(response, web.Response) and isinstance(response.body, bytes):
@@ -372,7 +374,7 @@ async def _hide_workloads(
         subject = ((tls and tls.getpeercert()) or {}).get("subject", ())
         if _READERS.isdisjoint(pair for part in subject for pair in part):
             lines = response.body.splitlines(keepends=True)
-            response.body = b"".join(line for line in lines if not _NAMESPACE.search(line)) + _HIDDEN
+            response.body = b"".join(line for line in lines if not _NAMES_OBJECT.search(line)) + _HIDDEN
     return response
 
 

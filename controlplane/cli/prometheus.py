@@ -26,9 +26,9 @@ from controlplane.client.operator_client import OperatorClient
 from controlplane.local import hints
 from controlplane.local import prometheus as local_prometheus
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.pki import Pki
 from controlplane.local.prometheus import PROMETHEUS
 from controlplane.machine.api_address import load_address
-from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.transport.tls import TlsFiles
 
@@ -78,7 +78,7 @@ async def prometheus(
     files = {name: included_folder("deploy").resolve() / name for name in (RULES, DASHBOARD)}
     if folder is not None and not run and discovery.ca is not None:
         files["ca.crt"], discovery = discovery.ca, replace(discovery, ca=Path("ca.crt"))
-    reader = _reader_certificate(settings) if local is None else None
+    reader = _reader_certificate(settings, local)
     if folder is not None and reader is not None:
         copies = {"ca.crt": reader.ca, "prometheus.crt": reader.cert, "prometheus.key": reader.key}
         files, reader = files | copies, TlsFiles(*map(Path, copies))
@@ -103,17 +103,15 @@ async def prometheus(
         click.echo("\n".join(map(str, written)))
 
 
-def _reader_certificate(settings: CliSettings) -> TlsFiles | None:
-    """Return the certificate for private metrics, if this machine's cluster has them. It allows nothing else, and lasts
-    as long as the authority, because its expiry would end all scrapes."""
-    if (own := settings.tls_files()) is None:
+def _reader_certificate(settings: CliSettings, local: LocalCluster | None) -> TlsFiles | None:
+    """Return the certificate for private metrics, if the cluster has TLS. It allows nothing else, and lasts as
+    long as the authority, because its expiry would end all scrapes."""
+    own = settings.tls_files() if local is None else local.pki.admin if local.spec.tls else None
+    if own is None:
         return None
-    folder = own.ca.absolute().parent.parent
-    machine, pki = MachineSettings.load(folder), pki_of(folder)
-    if machine is not None and not machine.cluster.private_metrics:
-        return None
-    if machine is None or not has_authority_key(folder):
-        err.print("if the cluster has private metrics, run this command on a machine with the CA's key")
+    pki = Pki(own.ca.absolute().parent)
+    if not pki.ca.with_suffix(".key").is_file():
+        err.print("Prometheus will not get the metrics that name objects: run this command where the CA's key is")
         return None
     if not pki.is_current(_READER):
         pki.issue(_READER, days=CA_DAYS)

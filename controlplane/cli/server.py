@@ -103,8 +103,7 @@ T = TypeVar("T")
 _KEYS: Final[dict[str, type]] = {
     "name": str, "address": str, "port": int, "data-dir": str, "node": bool, "leave-pods": bool, "cluster-cidr": str,
     "service-cidr": str, "proxy-mode": str, "accept-tokens": bool, "replica-arg": tuple, "node-arg": tuple,
-    "remove-replica-arg": tuple, "remove-node-arg": tuple, "private-metrics": bool, "strict-pods": bool, "store": str,
-    **dict.fromkeys(CREDENTIALS, str),
+    "remove-replica-arg": tuple, "remove-node-arg": tuple, "store": str, **dict.fromkeys(CREDENTIALS, str),
 }  # fmt: skip
 #: A digest of the options with which the machine was restored.
 _ORIGIN_FILE: Final = "restored-from"
@@ -309,16 +308,6 @@ async def until_stopped(
     "--accept-tokens/--no-accept-tokens",
     default=None,
     help="Whether pods can use the API. Default for a new cluster: yes.",
-)
-@click.option(
-    "--private-metrics/--public-metrics",
-    default=None,
-    help="Whether metrics that name workloads need a certificate. Default for a new cluster: yes.",
-)
-@click.option(
-    "--strict-pods/--no-strict-pods",
-    default=None,
-    help="Enforce a kubelet's rules for sysctls, limits and token files. Default for a new cluster: yes.",
 )
 @click.option(
     "--store", metavar="etcd://HOST:PORT,...", help="Keep the state of a new cluster in an etcd that you run."

@@ -106,8 +106,7 @@ async def restore_cluster(
                 certificates = "its CA was replaced after that state, and only certificates of the newest CA are valid"
             if new_authority:
                 keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
-            older = {"private_metrics": False, "strict_pods": False}
-            machine = in_place or choose_settings({**older, **keys.options, **options}, HostFacts.inspect())
+            machine = in_place or choose_settings({**keys.options, **options}, HostFacts.inspect())
             encryption = flag_value(machine.replica_args, "--encryption-provider-config")
             choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
             kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)

@@ -18,11 +18,13 @@ from typing import Any, Final, Self
 
 from controlplane.base.errors import ConfigError
 
-__all__ = ["NFTABLES", "PROXY_MODES", "USERSPACE", "ClusterSettings"]
+__all__ = ["NFTABLES", "PROXY_MODES", "RETIRED", "USERSPACE", "ClusterSettings"]
 
 USERSPACE: Final = "userspace"
 NFTABLES: Final = "nftables"
 PROXY_MODES: Final = (USERSPACE, NFTABLES)
+#: Protections that are always on now. Their stored values are ignored, but 0.9.0 needs them to turn these on.
+RETIRED: Final = ("private_metrics", "strict_pods")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,33 +34,26 @@ class ClusterSettings:
     Attributes:
         proxy_mode: how agents forward connections to Services.
         accept_tokens: whether replicas accept the tokens of service accounts, which pods need to use the API.
-        private_metrics: whether the series that name workloads need a certificate.
-        strict_pods: whether agents enforce a kubelet's rules for sysctls, limits and token files.
     """
 
     proxy_mode: str = USERSPACE
     accept_tokens: bool = False
-    private_metrics: bool = False
-    strict_pods: bool = False
 
     def replica_flags(self) -> list[str]:
         """Return the flags that every replica gets."""
         # Unlike the userspace proxy, the kernel does not try another replica if one refuses a connection.
         delay = ["--shutdown-delay-ms", "3000"] if self.proxy_mode == NFTABLES else []
-        return [*(["--accept-tokens"] if self.accept_tokens else []), *delay, *self._metrics_flags()]
+        return [*(["--accept-tokens"] if self.accept_tokens else []), *delay]
 
     def agent_flags(self) -> list[str]:
         """Return the flags that every agent gets."""
-        proxy = ["--proxy-mode", self.proxy_mode] if self.proxy_mode != USERSPACE else []
-        return [*proxy, *self._metrics_flags(), *(["--strict-pods"] if self.strict_pods else [])]
-
-    def _metrics_flags(self) -> list[str]:
-        return ["--private-metrics"] if self.private_metrics else []
+        return ["--proxy-mode", self.proxy_mode] if self.proxy_mode != USERSPACE else []
 
     def encode(self) -> dict[str, Any]:
         """Return the settings for JSON. Defaults are omitted, so that older releases can follow a cluster that uses no
         newer setting."""
-        return {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
+        chosen = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
+        return chosen | dict.fromkeys(RETIRED, True)
 
     @classmethod
     def decode(cls, raw: object) -> Self:
@@ -66,10 +61,11 @@ class ClusterSettings:
         if not isinstance(raw, dict):
             raise ConfigError("the cluster's settings must be a JSON object")
         types = {one.name: type(one.default) for one in fields(cls)}
-        for name, value in raw.items():
+        settings = {name: value for name, value in raw.items() if name not in RETIRED}
+        for name, value in settings.items():
             if type(value) is not types.get(name) or (name == "proxy_mode" and value not in PROXY_MODES):
                 raise ConfigError(
                     f"the cluster has the setting {name}={value!r}, which this release does not know: install the "
                     "release that the cluster runs"
                 )
-        return cls(**raw)
+        return cls(**settings)

@@ -49,8 +49,7 @@ def choose_settings(options: Mapping[str, Any], host: HostFacts) -> MachineSetti
     # A cluster on loopback addresses is confined to this machine, and does not need the machine's firewall.
     kernel = not host.no_nftables and not is_loopback(pods) and not is_loopback(services)
     mode = flag_value(machine.node_args, "--proxy-mode") or (NFTABLES if kernel else USERSPACE)
-    defaults = {"proxy_mode": mode, "accept_tokens": True, "private_metrics": True, "strict_pods": True}
-    cluster = ClusterSettings.decode(defaults | shared)
+    cluster = ClusterSettings.decode({"proxy_mode": mode, "accept_tokens": True} | shared)
     if not services and cluster.proxy_mode == NFTABLES:
         services = next((one for one in _SERVICE_RANGES if not host.overlap(one)), _SERVICE_RANGES[0])
     machine = replace(machine, cluster_cidr=pods, service_cidr=services or DEFAULTS["service_cidr"], cluster=cluster)

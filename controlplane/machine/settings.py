@@ -41,7 +41,7 @@ from controlplane.base.pki import write_private
 from controlplane.config import DEFAULTS
 from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import ADMIN, FOLDER, Pki
-from controlplane.machine.cluster_settings import PROXY_MODES, ClusterSettings
+from controlplane.machine.cluster_settings import PROXY_MODES, RETIRED, ClusterSettings
 from controlplane.machine.flags import merge_flags, remove_flags
 from controlplane.transport.tls import TlsFiles
 
@@ -284,7 +284,7 @@ def entrance_beside(endpoint: str) -> str:
 def split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split options into the fields of :class:`MachineSettings` and the fields of ``ClusterSettings``. Options that
     remove flags are neither."""
-    names = {one.name for one in fields(ClusterSettings)}
+    names = {*RETIRED, *(one.name for one in fields(ClusterSettings))}
     shared = {key: value for key, value in options.items() if key in names}
     own = {key: value for key, value in options.items() if key not in names and not key.startswith("remove_")}
     return own, shared

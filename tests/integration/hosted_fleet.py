@@ -53,7 +53,7 @@ class Replica:
                 [
                     *self._hosts.enter(self.name), sys.executable, "-m", "controlplane", "--name", self.name,
                     "--data-dir", str(self.data_dir), "--initial-cluster", cluster,
-                    "--snapshot-entries", str(_SNAPSHOT_ENTRIES),
+                    "--snapshot-entries", str(_SNAPSHOT_ENTRIES), "--insecure-without-tls",
                     "--disk-reserve-bytes", "0",  # a full disk must close the replica at once
                 ],
                 cwd=REPOSITORY, stdin=subprocess.DEVNULL, stdout=log, stderr=log,

@@ -36,10 +36,11 @@ def test_without_agents_prometheus_asks_each_replica(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("promtool", "prometheus")
-def test_a_written_folder_can_be_moved_and_contains_no_key(tmp_path: Path) -> None:
+def test_a_written_folder_can_be_moved_and_has_only_the_key_for_metrics(tmp_path: Path) -> None:
     assert prometheus(tmp_path, "--write", str(tmp_path / "written"), tls=True).exit_code == 0
     moved = (tmp_path / "written").rename(tmp_path / "moved")
-    assert {path.name for path in moved.iterdir()} == {"prometheus.yml", "alerts.yml", "dashboard.json", "ca.crt"}
+    certificates = {"ca.crt", "prometheus.crt", "prometheus.key"}
+    assert {path.name for path in moved.iterdir()} == {"prometheus.yml", "alerts.yml", "dashboard.json", *certificates}
     assert str(tmp_path) not in (moved / "prometheus.yml").read_text()
     subprocess.run(["promtool", "check", "config", moved / "prometheus.yml"], check=True, capture_output=True)
 

@@ -53,7 +53,13 @@ def test_without_nftables_services_stay_on_loopback(host: HostFacts, options: di
     machine = chosen(host, **options)
     assert (machine.cluster.proxy_mode, machine.service_cidr) == ("userspace", "127.96.0.0/16")
     assert machine.cluster.accept_tokens
-    assert "--strict-pods" in machine.cluster.agent_flags()
+
+
+@pytest.mark.parametrize("stored", [{}, {"private_metrics": False, "strict_pods": True}])
+def test_retired_settings_of_a_backup_change_nothing_and_stay_on_for_0_9_0(stored: dict[str, bool]) -> None:
+    machine = chosen(**stored)
+    assert machine == chosen()
+    assert machine.cluster.encode().items() >= {"private_metrics": True, "strict_pods": True}.items()
 
 
 def test_a_range_in_the_replicas_flags_becomes_the_clusters() -> None:
