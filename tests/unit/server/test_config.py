@@ -16,7 +16,9 @@ from controlplane.recovery.config import BackupConfig, KeepRules
 GOOD = ReplicaConfig(
     name="r1",
     data_dir=Path("unused"),
-    initial_cluster=parse_initial_cluster("r1=h:1@h:2@h:3,r2=h:4@h:5@h:6"),
+    initial_cluster=parse_initial_cluster(
+        "r1=localhost:1@localhost:2@localhost:3,r2=localhost:4@localhost:5@localhost:6"
+    ),
 )
 
 
@@ -24,7 +26,7 @@ def test_the_defaults_are_valid() -> None:
     GOOD.validate()
     replace(GOOD, backup=BackupConfig("s3://bucket/prefix")).validate()
     replace(GOOD, backup=BackupConfig("folder", interval_ms=0, snapshot_every_s=0)).validate()
-    assert GOOD.me.client == "h:2"
+    assert GOOD.me.client == "localhost:2"
 
 
 @pytest.mark.parametrize(
@@ -45,10 +47,27 @@ def test_the_defaults_are_valid() -> None:
         ({"backup": BackupConfig("x", interval_ms=99)}, "archive interval 99 ms"),
         ({"backup": BackupConfig("x", snapshot_every_s=4)}, "snapshots every 4 s"),
         ({"backup": BackupConfig("x", keep=KeepRules())}, "no retention rule is set"),
-        ({"backup": BackupConfig("x"), "store": StoreConfig.parse("etcd://h:1"), "data_dir": Path()}, "--archive"),
-        ({"initial_cluster": parse_initial_cluster("r1=h:1@h:2@h:2")}, "address appears twice"),
-        ({"initial_cluster": parse_initial_cluster("r1=h:1@h:2@h:3,r1=h:4@h:5@h:6")}, "name appears twice"),
-        ({"initial_cluster": parse_initial_cluster("r1=h:1@h:2@h:3,R_2=h:4@h:5@h:6")}, "R_2"),
+        (
+            {"backup": BackupConfig("x"), "store": StoreConfig.parse("etcd://localhost:1"), "data_dir": Path()},
+            "--archive",
+        ),
+        ({"initial_cluster": parse_initial_cluster("r1=localhost:1@localhost:2@localhost:2")}, "address appears twice"),
+        (
+            {
+                "initial_cluster": parse_initial_cluster(
+                    "r1=localhost:1@localhost:2@localhost:3,r1=localhost:4@localhost:5@localhost:6"
+                )
+            },
+            "name appears twice",
+        ),
+        (
+            {
+                "initial_cluster": parse_initial_cluster(
+                    "r1=localhost:1@localhost:2@localhost:3,R_2=localhost:4@localhost:5@localhost:6"
+                )
+            },
+            "R_2",
+        ),
     ],
 )
 def test_a_wrong_setting_is_named(change: dict[str, object], named: str) -> None:
@@ -56,7 +75,7 @@ def test_a_wrong_setting_is_named(change: dict[str, object], named: str) -> None
         replace(GOOD, **change).validate()  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("text", ["", "r1", "r1=h:1", "r1=h:1@h:2"])
+@pytest.mark.parametrize("text", ["", "r1", "r1=localhost:1", "r1=localhost:1@localhost:2"])
 def test_a_wrong_initial_cluster_shows_the_form(text: str) -> None:
     with pytest.raises(ConfigError, match="NAME=PEER@CLIENT@METRICS"):
         parse_initial_cluster(text)
@@ -81,6 +100,13 @@ def test_a_replica_that_joins_is_told_every_setting_of_the_cluster(tmp_path: Pat
     seen: dict[str, ReplicaConfig] = {}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("controlplane.server.app.run", lambda config: seen.update(joined=config))
-        arguments = ["--name", "r1", "--data-dir", "unused", "--initial-cluster", "r1=h:1@h:2@h:3,r2=h:4@h:5@h:6"]
+        arguments = [
+            "--name",
+            "r1",
+            "--data-dir",
+            "unused",
+            "--initial-cluster",
+            "r1=localhost:1@localhost:2@localhost:3,r2=localhost:4@localhost:5@localhost:6",
+        ]
         main.main([*arguments, *ours.join_flags()], standalone_mode=False)
     assert replace(seen["joined"], log_level=ours.log_level, disk_reserve_bytes=0) == ours  # these are its own
