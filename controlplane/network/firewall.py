@@ -2,8 +2,8 @@
 
 A packet must pass every table of the kernel, so an ``accept`` in our own table cannot undo the ``drop`` of another.
 Docker and ufw use iptables, and drop all packets that no rule accepts. Like kube-proxy and flannel, this module adds
-rules for pods there. They come just before that default, so the administrator's own rules keep their effect. A machine
-without such a default gets no rules.
+rules for pods there. They come just before that default, and move when it does, so all other rules keep their effect. A
+machine without such a default gets no rules.
 
 Tables of firewalld and hand-written nftables tables are not changed. If they drop packets by default and do not mention
 the pods, the problem is reported with the command that solves it.
@@ -16,6 +16,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
+from itertools import pairwise
 from typing import Final
 
 from controlplane.network.commands import NetworkError, run_command
@@ -28,13 +29,19 @@ _OWN: Final = {"FORWARD": "QUARTERDECK-FORWARD", "INPUT": "QUARTERDECK-INPUT"}
 _EFFECTS: Final = {"forward": "packets of pods and node ports", "input": "DNS queries of pods"}
 #: The beginning of the names of our nftables tables.
 _OWN_TABLES: Final = "quarterdeck"
-_BLOCK: Final = re.compile(r"^\t(?:chain|set|map) (\S+) \{\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
+_BLOCK: Final = re.compile(r"^\t(?:chain|set|map) (\S+) \{[^\n]*\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
 _REFERENCE: Final = re.compile(r"(?:jump |goto |@)([\w./-]+)")
 _RANGE: Final = re.compile(r"\d+\.\d+\.\d+\.\d+/\d+")
 #: The policy of a chain, or a rule without conditions.
 _DEFAULT_DROP: Final = re.compile(
     r'policy drop;|^\s*(?:(?:counter packets \d+ bytes \d+|log(?: prefix "[^"]*")?) )*(?:drop|reject)\b', re.MULTILINE
 )
+_HANDLE: Final = re.compile(r".* # handle (\d+)")
+_QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
+_DENIALS: Final = ("DROP", "REJECT")
+
+#: A chain of iptables, and the number of rules before a position in it.
+_Place = tuple[str, int]
 
 
 class Firewall:
@@ -46,44 +53,48 @@ class Firewall:
     def admit(self, cluster: IPv4Network) -> None:
         """Add the rules for the pods in this range to iptables, if it drops by default. Raises NetworkError."""
         listed = self._iptables()
-        commands = []
+        commands: list[str] = []
         for chain, own in _OWN.items():
+            present = listed.take_jumps(own)
             place = _place_of_default(listed, chain)
-            if place is None:
+            if place is None or listed.is_shared(place[0]):
+                commands += _removal(listed, own, present)
                 continue
             if listed.rules.get(own) != (wanted := _rules(chain, cluster)):
                 commands += [f":{own} - [0:0]", *(f"-A {own} {rule}" for rule in wanted)]
-            rules = listed.rules.get(chain, [])
-            if f"-j {own}" not in rules[:place]:
-                commands += [f"-D {chain} -j {own}"] * rules.count(f"-j {own}")
-                commands.append(f"-I {chain} {place + 1} -j {own}")
+            if present != [place]:
+                commands += [f"-D {holder} -j {own}" for holder, _ in present]
+                commands.append(f"-I {place[0]} {place[1] + 1} -j {own}")
         self._change(commands)
 
     def remove(self) -> None:
         """Remove the rules of :meth:`admit`. Safe to repeat. Raises NetworkError."""
-        rules = self._iptables().rules
-        commands = []
-        for chain, own in _OWN.items():
-            commands += [f"-D {chain} -j {own}"] * rules.get(chain, []).count(f"-j {own}")
-            commands += [f"-F {own}", f"-X {own}"] if own in rules else []
-        self._change(commands)
+        listed = self._iptables()
+        self._change([command for own in _OWN.values() for command in _removal(listed, own, listed.take_jumps(own))])
 
     def problems(self, cluster: IPv4Network) -> list[str]:
         """Return the cause and the remedy for each chain that drops packets of pods, and that :meth:`admit` cannot
         change. Nothing is changed. Raises NetworkError."""
-        problems = []
+        listed = self._iptables()
+        problems = [
+            f"the iptables chain {place[0]} drops {_EFFECTS[chain.lower()]}, and several rules lead to it: add rules "
+            f"that accept {cluster} to it"
+            for chain in _OWN
+            if (place := _place_of_default(listed, chain)) and listed.is_shared(place[0])
+            if not any(str(cluster) in rule for rule in listed.rules[place[0]])
+        ]
         for family, table, chain, hook in self._foreign_chains():
-            text = run_command("nft", "list", "table", family, table, enter=self._enter)
-            if not _drops_pods(dict(_BLOCK.findall(text)), chain, cluster):
+            text = run_command("nft", "--handle", "list", "table", family, table, enter=self._enter)
+            blocks = dict(_BLOCK.findall(text))
+            if not _drops_pods(blocks, chain, cluster):
                 continue
             if table == "firewalld":
                 trust = f"firewall-cmd --permanent --zone=trusted --add-source={cluster} && firewall-cmd --reload"
                 problems.append(f"firewalld rejects the packets of pods: run `{trust}`")
                 continue
             fields = ("saddr", "daddr") if hook == "forward" else ("saddr",)
-            insert = " && ".join(
-                f"nft insert rule {family} {table} {chain} ip {one} {cluster} accept" for one in fields
-            )
+            command = _before_default(f"{family} {table} {chain}", blocks[chain])
+            insert = " && ".join(f"{command} ip {one} {cluster} accept" for one in fields)
             problems.append(
                 f"the nftables chain {family} {table} {chain} drops {_EFFECTS[hook]}: run `{insert}`, and add the "
                 "same to the file of your firewall"
@@ -131,17 +142,62 @@ class _Listing:
             elif command == "-A":
                 rules.append(rest)
 
+    def take_jumps(self, own: str) -> list[_Place]:
+        """Remove the jumps to one of our chains from this listing, and return their places."""
+        jump = f"-j {own}"
+        found = [(chain, at) for chain, rules in self.rules.items() for at, rule in enumerate(rules) if rule == jump]
+        self.rules = {chain: [rule for rule in rules if rule != jump] for chain, rules in self.rules.items()}
+        return found
 
-def _place_of_default(listed: _Listing, chain: str) -> int | None:
-    """Return the number of rules of a chain before it drops all remaining packets. None if it does not drop them."""
-    rules = listed.rules.get(chain, [])
-    for place, rule in enumerate(rules):
-        match re.sub(r'^-m comment --comment (?:"[^"]*"|\S+) ', "", rule).split():
-            case ["-j", "RETURN" | "ACCEPT"]:
-                break
-            case ["-j", target, *_] if target in ("DROP", "REJECT") or _place_of_default(listed, target) is not None:
-                return place
-    return len(rules) if listed.policies.get(chain) == "DROP" else None
+    def is_shared(self, chain: str) -> bool:
+        """Whether several rules lead to a chain. An ``accept`` in it would also get packets that it is not for."""
+        callers = [name for name, rules in self.rules.items() for rule in rules if _target(rule) == chain]
+        return len(callers) > 1 or any(map(self.is_shared, callers))
+
+
+def _removal(listed: _Listing, own: str, jumps: Sequence[_Place]) -> list[str]:
+    chain = [f"-F {own}", f"-X {own}"] if own in listed.rules else []
+    return [*(f"-D {holder} -j {own}" for holder, _ in jumps), *chain]
+
+
+def _words(rule: str) -> list[str]:
+    """Return the words of a rule without its comment. A rule without conditions begins with ``-j`` or ``-g``."""
+    return re.sub(r"-m comment --comment \S+", "", _QUOTED.sub("text", rule)).split()
+
+
+def _target(rule: str) -> str:
+    return next((target for flag, target in pairwise(_words(rule)) if flag in ("-j", "-g")), "")
+
+
+def _place_of_default(listed: _Listing, chain: str) -> _Place | None:
+    """Return the place from which a chain drops all remaining packets. None if it does not drop them."""
+    rules, policy = listed.rules.get(chain, []), listed.policies.get(chain)
+    for at, rule in enumerate(rules):
+        words, target = _words(rule), _target(rule)
+        if policy is None and (target == "RETURN" or "-g" in words):
+            return None  # packets can leave, so a later DROP is a filter, as in ufw-not-local
+        if words[:1] not in (["-j"], ["-g"]):
+            continue
+        if target == "ACCEPT":
+            return None
+        if target in _DENIALS or (target == "RETURN" and policy == "DROP"):
+            return chain, at
+        if inner := _place_of_default(listed, target):
+            return inner if _denies_before(listed, target, inner) else (chain, at)
+    return (chain, len(rules)) if policy == "DROP" else None
+
+
+def _denies_before(listed: _Listing, chain: str, default: _Place) -> bool:
+    """Whether a chain may deny packets before they reach its default."""
+    targets = map(_target, listed.rules[chain][: default[1]])
+    return default[0] != chain or any(target in _DENIALS or target in listed.rules for target in targets)
+
+
+def _before_default(chain: str, block: str) -> str:
+    """Return the start of an ``nft`` command that adds a rule after all others of a chain, but before its default."""
+    rules = (line for line in block.splitlines() if _DEFAULT_DROP.search(line))
+    handle = next((found[1] for line in rules if (found := _HANDLE.match(line))), "")
+    return f"nft insert rule {chain} handle {handle}" if handle else f"nft add rule {chain}"
 
 
 def _rules(chain: str, cluster: IPv4Network) -> list[str]:
