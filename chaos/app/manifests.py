@@ -17,8 +17,9 @@ from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.envelope import message_of
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at
-from controlplane.kube.ingress_annotations import REDIRECT
+from controlplane.kube.ingress_annotations import REDIRECT, restriction_of, restriction_of_backend
 from controlplane.kube.ingresses import OLD_CLASS
+from controlplane.kube.load_balancers import SOURCE_RANGES
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 
 __all__ = [
@@ -288,7 +289,12 @@ def _use_local_storage(application: Application) -> Iterator[str]:
 
 def _use_built_in_ingress(application: Application) -> Iterator[str]:
     """Give all Ingresses to the nodes' own Ingress server. Turn off its redirects to HTTPS, because they would count
-    as good answers while no pod runs."""
+    as good answers while no pod runs. Remove the annotations for which it would refuse all requests."""
+    for kind, restriction in (("Ingress", restriction_of), ("Service", restriction_of_backend)):
+        for given in (one["metadata"].get("annotations") or {} for one in application.of_kind(kind)):
+            found = restriction({key: str(value) for key, value in given.items()})
+            for key in found.annotations if found else ():
+                del given[key]
     for one in application.of_kind("Ingress"):
         annotations = one["metadata"]["annotations"] = {**(one["metadata"].get("annotations") or {}), REDIRECT: "false"}
         old = annotations.pop(OLD_CLASS, "")
@@ -305,4 +311,4 @@ def _drop_load_balancers(application: Application) -> None:
         if at(one, "spec", "type") == "LoadBalancer":
             kept = {field: value for field, value in one["spec"].items() if field not in _LOAD_BALANCER_FIELDS}
             one["spec"] = {**kept, "type": "NodePort"}
-            (one["metadata"].get("annotations") or {}).pop("service.beta.kubernetes.io/load-balancer-source-ranges", "")
+            (one["metadata"].get("annotations") or {}).pop(SOURCE_RANGES, "")

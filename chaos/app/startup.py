@@ -26,7 +26,6 @@ from controlplane.cli.kinds import discover
 from controlplane.cli.manifests import refusal_text
 from controlplane.client import ApiError, GrpcClient, NotFoundError, UnavailableError
 from controlplane.client.http_client import HttpClient
-from controlplane.kube.ingress_annotations import RESTRICTED
 from controlplane.kube.ingresses import INGRESS_CLASSES
 from controlplane.kube.objects import node_is_ready
 from controlplane.local.cluster import LocalCluster
@@ -85,7 +84,6 @@ class Startup:
             await asyncio.sleep(_POLL_S)
         for name in names:
             await self._client.patch(Node, name, {"metadata": {"labels": {_ZONE: f"zone-{name}"}}})
-        await self._client.patch(INGRESS_CLASSES, "quarterdeck", {"metadata": {"annotations": {RESTRICTED: "serve"}}})
         if isinstance(self._local, MachineCluster):
             idle = container("sleep", "infinity", name=CLIENT, cpu="0")
             spec = replicated(CLIENT, 0, {"containers": [idle], "priorityClassName": "system-node-critical"})

@@ -37,6 +37,7 @@ from controlplane.cloud.provider import (
     NodeGroups,
 )
 from controlplane.kube.encoding.config_file import Section, read_settings
+from controlplane.kube.load_balancers import why_refused
 from controlplane.pb.k8s.core_v1_pb2 import LoadBalancerIngress, Node, Service
 
 __all__ = ["LocalProvider"]
@@ -133,6 +134,8 @@ class _Addresses:
 
     async def ensure(self, service: Service, nodes: Sequence[Node]) -> Sequence[LoadBalancerIngress]:
         """Assign the address that the Service requests or already has, or else the first free one."""
+        if refusal := why_refused(service):
+            raise CloudError(refusal)
         uid, asked = service.metadata.uid, service.spec.loadBalancerIP
         for one in service.status.loadBalancer.ingress:
             if uid not in self._given and one.ip not in self._given.values():

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import ApiClient
 from controlplane.diagnosis.finding import ClusterFinding
-from controlplane.kube.ingress_annotations import restriction_of, settings_by_class
-from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, class_of
+from controlplane.kube.ingress_annotations import restriction_of
+from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, built_in_classes, class_of
 from controlplane.kube.objects import queue_key
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -17,12 +17,10 @@ __all__ = ["of_ingresses", "read_ingress_findings"]
 
 def of_ingresses(ingresses: Iterable[Unstructured], classes: Iterable[Unstructured]) -> Iterator[ClusterFinding]:
     """Yield a problem for each such Ingress of a built-in class."""
-    settings = settings_by_class(classes)
+    ours = built_in_classes(classes)
     for ingress in sorted(ingresses, key=queue_key):
-        of_class = settings.get(class_of(ingress))
-        if of_class is not None and (found := restriction_of(ingress.metadata.annotations, of_class)):
-            cause = "ingress_refused" if found.is_refused else "ingress_unprotected"
-            yield ClusterFinding(cause, found.problem, found.remedy, f"Ingress {queue_key(ingress)}")
+        if class_of(ingress) in ours and (found := restriction_of(ingress.metadata.annotations)):
+            yield ClusterFinding("ingress_refused", found.problem, found.remedy, f"Ingress {queue_key(ingress)}")
 
 
 async def read_ingress_findings(client: ApiClient) -> list[ClusterFinding]:

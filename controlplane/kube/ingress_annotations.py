@@ -8,7 +8,7 @@ some let users change it.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
@@ -20,9 +20,6 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
     "REDIRECT",
-    "REFUSE",
-    "RESTRICTED",
-    "SERVE",
     "TRUSTED_PROXIES",
     "TRUSTED_PROXIES_MAX",
     "IngressRestriction",
@@ -30,14 +27,11 @@ __all__ = [
     "https_redirect",
     "parse_proxies",
     "restriction_of",
+    "restriction_of_backend",
     "settings_by_class",
+    "show_names",
 ]
 
-#: Annotation of a class: what happens to Ingresses whose annotations restrict access. Admission sets ``refuse`` in new
-#: classes. Classes of earlier releases lack it and keep serving, so that an upgrade takes no site down.
-RESTRICTED: Final = "quarterdeck.dev/restricted-ingresses"
-REFUSE: Final = "refuse"
-SERVE: Final = "serve"
 #: Annotation of a class: the addresses and networks of proxies whose ``X-Forwarded-*`` headers are believed.
 TRUSTED_PROXIES: Final = "quarterdeck.dev/trusted-proxies"
 TRUSTED_PROXIES_MAX: Final = 256
@@ -56,12 +50,21 @@ _RESTRICTS: Final = re.compile(
     r"|\bwaf|modsecurity|owasp|app-protect"  # firewalls
     r"|middleware|snippet|plugin|polic(y|ies)$|^config-(backend|frontend)|skipper-(filter|predicate|routes)"
 )
+#: Parts of the names of annotations that limit the rate of requests, or that ask for other TLS than ours.
+_PROTECTS_BACKEND: Final = re.compile(
+    r"^backend-config$|rate-?limit|^limit-(rps|rpm|connections)$"
+    r"|ssl-passthrough|^proxy-ssl-(secret|verify)$|^(secure-backends|server-ssl|ssl-services|ssl-ciphers)$"
+)
 #: Names that have such a part but restrict nobody.
 _HARMLESS: Final = re.compile(r"cors|limit-.*list|(ssl|tls|retry|referrer|rotation|affinity|balancing|lb)-policy$")
 #: Prefixes of programs that read Ingresses but serve no requests.
 _NO_CONTROLLER: Final = re.compile(
     r"checksum|cert-manager|external-dns|argoproj|fluxcd|helm\.sh|kyverno|homepage|hajimari|forecastle|gatus|quarterdeck"
 )
+#: Prefixes with which Ingress controllers read the annotations of a Service. Others concern its load balancer.
+_FOR_BACKENDS: Final = re.compile(r"ingress|nginx|haproxy|konghq|apisix|^(beta\.)?cloud\.google\.com$")
+#: Annotations whose value says whether the connection to the backend needs TLS.
+_PROTOCOLS: Final = ("backend-protocol", "service-serversscheme", "protocol")
 _OFF: Final = frozenset({"", "false", "none", "off"})
 _ALLOWS: Final = re.compile(r"(white|allow)-?list|inbound-cidrs")
 #: Other controllers' annotations that redirect all hosts, and the one that redirects hosts with a certificate.
@@ -71,22 +74,25 @@ _PREFERS_HTTPS: Final = "ssl-redirect"
 
 @dataclass(frozen=True, slots=True)
 class IngressRestriction:
-    """The annotations with which an Ingress restricts access, and whether its class refuses requests therefore."""
+    """The annotations with which an Ingress or its backend restricts access. Its requests are refused."""
 
     annotations: tuple[str, ...]
-    is_refused: bool
+    is_refused: bool = True
+
+    @property
+    def admits_everybody(self) -> bool:
+        """Whether the annotations ask only for limits or for TLS, but not who the client is."""
+        names = (_split(key)[1] for key in self.annotations)
+        return all(name in _PROTOCOLS or _PROTECTS_BACKEND.search(name) for name in names)
 
     @property
     def problem(self) -> str:
-        shown, more = ", ".join(self.annotations[:_NAMES_SHOWN]), len(self.annotations) - _NAMES_SHOWN
-        effect = "all requests get 403" if self.is_refused else "the Ingress is open to everyone"
-        names = f"{shown} and {more} more" if more > 0 else shown
-        return f"{effect}, because the built-in controller cannot enforce annotations that restrict access ({names})"
+        why = "the built-in controller cannot enforce annotations that restrict access"
+        return f"all requests get 403, because {why} ({show_names(self.annotations)})"
 
     @property
     def remedy(self) -> str:
-        remedy = "Use the class of a controller that enforces them, or remove them"
-        return remedy if self.is_refused else f"{remedy}, or annotate the IngressClass with {RESTRICTED}={REFUSE}"
+        return "Use the class of a controller that enforces them, or remove them"
 
     def __str__(self) -> str:
         return f"{self.problem}. {self.remedy}"
@@ -103,15 +109,30 @@ def settings_by_class(classes: Iterable[Unstructured]) -> dict[str, Mapping[str,
     return found
 
 
-def restriction_of(annotations: Mapping[str, str], settings: Mapping[str, str]) -> IngressRestriction | None:
-    """Return how an Ingress with these annotations restricts access, if it does. ``settings`` belong to its class."""
+def restriction_of(annotations: Mapping[str, str]) -> IngressRestriction | None:
+    """Return how an Ingress with these annotations restricts access, if it does."""
     found = tuple(sorted(key for key, value in annotations.items() if _restricts(key, value)))
-    return IngressRestriction(found, settings.get(RESTRICTED, SERVE) != SERVE) if found else None
+    return IngressRestriction(found) if found else None
+
+
+def restriction_of_backend(annotations: Mapping[str, str]) -> IngressRestriction | None:
+    """Return how a Service with these annotations restricts access through Ingresses, if it does."""
+    return restriction_of({key: value for key, value in annotations.items() if _FOR_BACKENDS.search(_split(key)[0])})
+
+
+def show_names(names: Sequence[str]) -> str:
+    """Return the first names of annotations for a message."""
+    shown, more = ", ".join(names[:_NAMES_SHOWN]), len(names) - _NAMES_SHOWN
+    return f"{shown} and {more} more" if more > 0 else shown
 
 
 def _restricts(key: str, value: str) -> bool:
     prefix, name = _split(key)
-    if not (_RESTRICTS.search(name) or name in ("scheme", "router-entrypoints")) or _NO_CONTROLLER.search(prefix):
+    if _NO_CONTROLLER.search(prefix):
+        return False
+    if name in _PROTOCOLS:
+        return value.lower() in ("https", "grpcs", "h1-ssl", "h2-ssl")
+    if not (_RESTRICTS.search(name) or _PROTECTS_BACKEND.search(name) or name in ("scheme", "router-entrypoints")):
         return False
     items = _items(value)
     if name == "scheme":

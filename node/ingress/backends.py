@@ -10,6 +10,7 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ObjectSource
+from controlplane.kube.ingress_annotations import restriction_of_backend, show_names
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -24,7 +25,7 @@ _BY_SERVICE: Final = "service"
 
 
 class NoBackendError(QuarterdeckError):
-    """A backend of an Ingress has no endpoints. The text says why."""
+    """A backend of an Ingress has no endpoints that may be used. The text says why."""
 
 
 class IngressBackends:
@@ -67,6 +68,9 @@ class IngressBackends:
             raise NoBackendError(f"the Service {name} has no TCP port {wanted.name or wanted.number}")
         balancers = self._balancers.setdefault(key := queue_key(service), {})
         if port.name not in balancers:
+            if found := restriction_of_backend(service.metadata.annotations):
+                why = f"the built-in controller cannot enforce its annotations ({show_names(found.annotations)})"
+                raise NoBackendError(f"the Service {name} gets no requests, because {why}. {found.remedy}")
             balancers[port.name] = Balancer(self._rand.randint(0, 1_000_000))
             slices = self._slices.by_index(_BY_SERVICE, key)
             balancers[port.name].update(_endpoints(slices, port.name, self._silence), 0)

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 
 from controlplane.client.caches import EventSink
 from controlplane.kube.ingress_annotations import (
-    REFUSE,
-    RESTRICTED,
     TRUSTED_PROXIES,
     IngressRestriction,
     Networks,
@@ -71,10 +69,10 @@ class IngressPolicies:
     def _decide(self, ingress: Ingress) -> IngressPolicy:
         annotations = ingress.metadata.annotations
         name = ingress.spec.ingressClassName or annotations.get(OLD_CLASS, "")
-        settings = self._settings.get(name, {RESTRICTED: REFUSE})  # an unreadable Ingress names no class
+        settings = self._settings.get(name, {})  # an unreadable Ingress names no class
         try:
             proxies = parse_proxies(settings.get(TRUSTED_PROXIES, ""))
         except ValueError as error:  # replicas of earlier releases do not validate it
             log.warning("event=bad_trusted_proxies class=%s reason=%r", name, str(error))
             proxies = ()
-        return IngressPolicy(restriction_of(annotations, settings), proxies, *https_redirect(annotations, settings))
+        return IngressPolicy(restriction_of(annotations), proxies, *https_redirect(annotations, settings))

@@ -27,7 +27,7 @@ from typing import Final
 from controlplane.base.options import split_address
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.kube.ingresses import HTTPS_PORT
-from controlplane.kube.load_balancers import is_on_nodes, node_addresses_of
+from controlplane.kube.load_balancers import is_on_nodes, node_addresses_of, source_ranges_of, why_refused
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -215,6 +215,8 @@ def _ports_of(
     if on_nodes := is_on_nodes(service):  # only the node with an address knows whether the port is free there
         of_nodes = node_addresses_of(service)
         balancers = [*(ip for ip in balancers if ip not in of_nodes), *(ip for ip in of_nodes if ip == place.ip)]
+        if why_refused(service):  # the manager may not have removed the addresses yet
+            balancers = []
     found: dict[Frontend, ServicePort] = {}
     for port in spec.ports:
         protocol = port.protocol or "TCP"
@@ -239,7 +241,7 @@ def _ports_of(
         for ip in spec.externalIPs if is_free else ():
             found[Frontend(ip, port.port, protocol)] = outside
         for ip in balancers if spec.type == "LoadBalancer" else ():
-            is_own, sources = on_nodes and ip == place.ip, tuple(spec.loadBalancerSourceRanges)
+            is_own, sources = on_nodes and ip == place.ip, source_ranges_of(service)
             if is_free or (is_own and not place.has_replica):
                 found[Frontend(ip, port.port, protocol)] = replace(outside, sources=sources, yields=is_own)
         found[Frontend(spec.clusterIP, port.port, protocol)] = replace(inside, local=internal)

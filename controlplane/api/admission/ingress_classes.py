@@ -11,8 +11,8 @@ from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors
 from controlplane.base.rand import Rand
-from controlplane.kube.ingress_annotations import REFUSE, RESTRICTED, restriction_of, settings_by_class
-from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS, class_of
+from controlplane.kube.ingress_annotations import restriction_of
+from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS, built_in_classes, class_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
@@ -39,7 +39,6 @@ class IngressClasses:
         made.metadata.name = "quarterdeck"
         if not (await self._has_objects(self._classes) or await self._has_objects(ingresses)):
             made.metadata.annotations[DEFAULT_CLASS] = "true"
-        made.metadata.annotations[RESTRICTED] = REFUSE
         made.spec.controller = CONTROLLER
         await make_once(self._store, self._classes, made, _MADE_KEY, now_s=now_s, rand=rand)
 
@@ -58,18 +57,13 @@ class IngressClasses:
 
     async def warn_of_restriction(self, write: Write) -> None:
         """Warn if an Ingress of a built-in class has annotations that restrict access."""
-        annotations = write.new.metadata.annotations
-        if not write.request.warnings.is_read or restriction_of(annotations, {}) is None:
+        restriction = restriction_of(write.new.metadata.annotations) if write.request.warnings.is_read else None
+        if restriction is None:
             return
         classes = (await list_page(self._store.kv, self._classes, "", serializable=True)).objects()
-        if (settings := settings_by_class(classes).get(class_of(write.new))) is not None:
-            write.request.warnings.warn([str(restriction_of(annotations, settings))])
+        if class_of(write.new) in built_in_classes(classes):
+            write.request.warnings.warn([str(restriction)])
 
 
 async def refuse_restricted_by_default(write: Write) -> None:
-    """Make a new built-in class refuse the Ingresses that it cannot protect. An update that omits the setting, as
-    ``kubectl replace`` does, keeps it."""
-    annotations = write.new.metadata.annotations
-    value = REFUSE if write.old is None else write.old.metadata.annotations.get(RESTRICTED)
-    if value and RESTRICTED not in annotations and settings_by_class([write.new]):
-        annotations[RESTRICTED] = value
+    """Do nothing: every built-in class refuses the Ingresses that it cannot protect."""

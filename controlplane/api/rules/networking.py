@@ -10,7 +10,7 @@ from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_host_name
 from controlplane.kube.encoding.presence import set_absent
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.ingress_annotations import REDIRECT, REFUSE, RESTRICTED, SERVE, TRUSTED_PROXIES, parse_proxies
+from controlplane.kube.ingress_annotations import REDIRECT, TRUSTED_PROXIES, parse_proxies
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.names import check_name_label, check_name_subdomain, check_path_segment, check_port_name
 from controlplane.kube.validation import immutable, validate_label_selector
@@ -168,9 +168,8 @@ def validate_ingress_class(ingress_class: IngressClass, faults: FieldErrors) -> 
 
 def _validate_settings(annotations: Mapping[str, str], faults: FieldErrors) -> None:
     """Validate the annotations that configure the built-in controller."""
-    for name, values in ((RESTRICTED, (REFUSE, SERVE)), (REDIRECT, ("false", "true"))):
-        if name in annotations:
-            faults.one_of(f"metadata.annotations[{name}]", annotations[name], values)
+    if REDIRECT in annotations:
+        faults.one_of(f"metadata.annotations[{REDIRECT}]", annotations[REDIRECT], ("false", "true"))
     try:
         parse_proxies(proxies := annotations.get(TRUSTED_PROXIES, ""))
     except ValueError as error:

@@ -35,7 +35,7 @@ from controlplane.kube.ingresses import (
     class_of,
     serves_ingresses,
 )
-from controlplane.kube.load_balancers import ON_NODES, is_on_nodes
+from controlplane.kube.load_balancers import ON_NODES, is_on_nodes, why_refused
 from controlplane.kube.movable_addresses import NAMESPACE, SUPPORT_ANNOTATION, MovableAddresses
 from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
@@ -176,7 +176,7 @@ class NodeLoadBalancer(Controller):
         services = self._services.by_index(_BALANCED, _BALANCED)
         classes = built_in_classes(self._classes.list())
         ingresses = [one for name in classes for one in self._ingresses.by_index(_BY_CLASS, name)]
-        claims = [self._claim_of(one) for one in services if self._is_ours(one)]
+        claims = [self._claim_of(one) for one in services if self._is_ours(one) and not why_refused(one)]
         if ingresses:
             claims.append(self._claim_of_ingresses(ingresses))
         nodes = self._nodes.list() if claims else ()
@@ -260,6 +260,8 @@ class NodeLoadBalancer(Controller):
         if service is None:
             return
         placement = self._placements.get(f"Service {key}") if self._is_ours(service) else None
+        if self._is_ours(service) and (refusal := why_refused(service)):
+            placement = NodePlacement((), "AccessNotEnforced", refusal)
         if placement is not None:
             self._record(service, "Warning", placement.reason, placement.message)
         elif self._for_services and service.spec.loadBalancerClass and not service.status.loadBalancer.ingress:

@@ -152,11 +152,11 @@ async def test_an_ingress_without_its_access_rules_is_a_problem(
     rig: Rig, web: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def findings(_client: object) -> list[ClusterFinding]:
-        return [ClusterFinding("ingress_unprotected", "it is open to everyone", "Protect it", "Ingress default/admin")]
+        return [ClusterFinding("ingress_refused", "all requests get 403", "Protect it", "Ingress default/admin")]
 
     monkeypatch.setattr("controlplane.console.live.read_ingress_findings", findings)
     async with web.get(rig.at("live"), headers=rig.headers) as answer:
-        while b"Ingress default/admin: it is open to everyone" not in (line := await answer.content.readline()):
+        while b"Ingress default/admin: all requests get 403" not in (line := await answer.content.readline()):
             assert line
 
 

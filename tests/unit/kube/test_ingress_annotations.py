@@ -19,7 +19,8 @@ RESTRICTING = f"""
     {ALB}inbound-cidrs=10.0.0.0/8 {ALB}scheme=internal {ALB}security-groups=sg {ALB}mutual-authentication=on
     {ALB}wafv2-acl-arn=arn {ALB}conditions.web=source-ip k8s.apisix.apache.org/blocklist-source-range=10.0.0.1
     ingress.pomerium.io/policy=allow ingress.pomerium.io/allowed_users=a zalando.org/skipper-filter=basicAuth
-    appgw.ingress.kubernetes.io/use-private-ip=true
+    appgw.ingress.kubernetes.io/use-private-ip=true {NGINX}limit-rps=5 {NGINX}backend-protocol=HTTPS
+    {NGINX}ssl-passthrough=true {NGINX}proxy-ssl-verify=on {NGINX}ssl-ciphers=HIGH haproxy.org/rate-limit-requests=5
 """
 HARMLESS = f"""
     {NGINX}rewrite-target=/ {NGINX}enable-global-auth=false {NGINX}whitelist-source-range=0.0.0.0/0,::/0
@@ -27,7 +28,7 @@ HARMLESS = f"""
     {NGINX}proxy-body-size=1m {TRAEFIK}router.entrypoints=web,websecure {ALB}auth-type=none {ALB}ssl-policy=new
     {ALB}scheme=internet-facing cert-manager.io/cluster-issuer=a kubernetes.io/tls-acme=true example.com/author=a
     helm.sh/resource-policy=keep kubectl.kubernetes.io/last-applied-configuration=auth
-    kubernetes.io/ingress.allow-http=false
+    kubernetes.io/ingress.allow-http=false {NGINX}backend-protocol=HTTP {NGINX}ssl-passthrough=false
 """
 
 
@@ -36,12 +37,8 @@ def annotations(text: str) -> dict[str, str]:
 
 
 def test_annotations_that_restrict_access_are_recognised() -> None:
-    assert [one for one in RESTRICTING.split() if not restriction_of(annotations(one), {})] == []
-    assert [one for one in HARMLESS.split() if restriction_of(annotations(one), {})] == []
-
-
-def test_a_class_of_an_earlier_release_keeps_serving() -> None:
-    assert "is open to everyone" in str(restriction_of(annotations(RESTRICTING), {}))
+    assert [one for one in RESTRICTING.split() if not restriction_of(annotations(one))] == []
+    assert [one for one in HARMLESS.split() if restriction_of(annotations(one))] == []
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ async def test_published_findings_and_the_leaders_findings_about_objects_reach_t
     await store.kv.put(publish_request("backup", [overdue]))
     running = asyncio.create_task(diagnosis.run())
     try:
-        assert await problems_after(6) == {"pod_crashing": 300, "ingress_unprotected": 1}
+        assert await problems_after(6) == {"pod_crashing": 300, "ingress_refused": 1}
         role.role = "follower"
         assert await problems_after(60) == {"backup_overdue": 1}
         assert [ClusterFinding.from_message(one) for one in status().findings] == [overdue]

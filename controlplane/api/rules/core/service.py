@@ -9,6 +9,7 @@ from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings
 from controlplane.api.rules.core.endpoints import PROTOCOLS, check_ordinary_ip, validate_host_name
 from controlplane.api.rules.core.service_addresses import cluster_ips, is_headless
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.load_balancers import SOURCE_RANGES
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain, check_port_name
 from controlplane.kube.validation import validate_labels
 from controlplane.pb.k8s.core_v1_pb2 import Service, ServiceSpec
@@ -34,7 +35,6 @@ _TRAFFIC_POLICIES: Final = ("Cluster", "Local")
 _DISTRIBUTIONS: Final = ("PreferClose", "PreferSameZone", "PreferSameNode")
 _TOPOLOGY_MODE: Final = "service.kubernetes.io/topology-mode"
 _TOPOLOGY_HINTS: Final = "service.kubernetes.io/topology-aware-hints"
-_SOURCE_RANGES: Final = "service.beta.kubernetes.io/load-balancer-source-ranges"
 _ONLY_BALANCERS: Final = "may only be used when `type` is 'LoadBalancer'"
 _AFFINITY_S_DEFAULT: Final = 10_800
 _AFFINITY_S_MAX: Final = 86_400
@@ -207,8 +207,8 @@ def _validate_load_balancer(service: Service, faults: FieldErrors) -> None:
         at = "spec.LoadBalancerSourceRanges"  # Kubernetes names the field of its Go type
         ranges = [(f"{at}[{index}]", text) for index, text in enumerate(spec.loadBalancerSourceRanges)]
     else:
-        at = f"metadata.annotations[{_SOURCE_RANGES}]"
-        if listed := annotations.get(_SOURCE_RANGES, "").strip():
+        at = f"metadata.annotations[{SOURCE_RANGES}]"
+        if listed := annotations.get(SOURCE_RANGES, "").strip():
             ranges = [(at, text) for text in listed.split(",")]
     for path, text in ranges:
         faults.check(path, text.strip(), check_cidr(text.strip()))
@@ -216,7 +216,7 @@ def _validate_load_balancer(service: Service, faults: FieldErrors) -> None:
         if spec.HasField("loadBalancerClass"):
             faults.check("spec.loadBalancerClass", spec.loadBalancerClass, check_label_key(spec.loadBalancerClass))
         return
-    if ranges or _SOURCE_RANGES in annotations:
+    if ranges or SOURCE_RANGES in annotations:
         faults.forbidden(at, _ONLY_BALANCERS)
     for name in ("allocateLoadBalancerNodePorts", "loadBalancerClass"):
         if spec.HasField(name):

@@ -1,10 +1,8 @@
-"""Warnings about Ingresses that restrict access, and the setting of their class."""
+"""Warnings about Ingresses that restrict access."""
 
 from __future__ import annotations
 
-from controlplane.kube.ingress_annotations import RESTRICTED
 from controlplane.kube.ingresses import CONTROLLER
-from controlplane.pb.quarterdeck.v1.api_pb2 import UpdateRequest
 from tests.unit.api.support import Cluster
 
 API = {"apiVersion": "networking.k8s.io/v1"}
@@ -16,7 +14,7 @@ async def warnings_of(cluster: Cluster, class_name: str) -> str:
     return str(await cluster.apply({**API, "kind": "Ingress", "metadata": meta, "spec": spec}))
 
 
-async def test_only_ingresses_of_built_in_classes_cause_a_warning_and_new_classes_refuse_them() -> None:
+async def test_only_ingresses_of_built_in_classes_cause_a_warning() -> None:
     cluster = await Cluster().start()
     for name, controller in (("ours", CONTROLLER), ("theirs", "example.com/other")):
         await cluster.apply(
@@ -25,11 +23,3 @@ async def test_only_ingresses_of_built_in_classes_cause_a_warning_and_new_classe
     assert "all requests get 403" in await warnings_of(cluster, "quarterdeck")
     assert "all requests get 403" in await warnings_of(cluster, "ours")
     assert "cannot enforce" not in await warnings_of(cluster, "theirs")
-
-
-async def test_an_update_that_omits_the_setting_keeps_it() -> None:
-    cluster = await Cluster().start()
-    stored = await cluster.get("ingressclasses", "quarterdeck", "")
-    stored.metadata.annotations.clear()
-    await cluster.api.update(UpdateRequest(object={"unstructured": stored}))
-    assert (await cluster.get("ingressclasses", "quarterdeck", "")).metadata.annotations == {RESTRICTED: "refuse"}

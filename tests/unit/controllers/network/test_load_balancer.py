@@ -52,6 +52,16 @@ async def test_a_service_waits_for_a_port_that_another_one_has(r: Balanced) -> N
     assert (list(left.conditions), list(left.loadBalancer.ingress)) == ([], [])
 
 
+async def test_a_service_that_asks_for_an_internal_load_balancer_gets_no_address(r: Balanced) -> None:
+    internal = "service.beta.kubernetes.io/aws-load-balancer-internal"
+    await r.add_service("web", 8080)
+    await r.change(Service, "web", {"metadata": {"annotations": {internal: "true"}}})
+    assert await r.of_service("web") == []
+    assert [internal in text for text in r.said("AccessNotEnforced")] == [True]
+    await r.change(Service, "web", {"metadata": {"annotations": {internal: None}}})
+    assert await r.of_service("web") == BOTH
+
+
 async def test_a_node_whose_port_a_pod_has_is_left_out(r: Balanced) -> None:
     await r.add_service("web", 8080)
     holder = pod("holder", node="n1")

@@ -9,8 +9,9 @@ import pytest
 
 from controlplane.client.interface import ApiError
 from controlplane.diagnosis.ingresses import read_ingress_findings
-from controlplane.kube.ingress_annotations import REDIRECT, RESTRICTED, TRUSTED_PROXIES
+from controlplane.kube.ingress_annotations import REDIRECT, TRUSTED_PROXIES
 from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES
+from controlplane.pb.k8s.core_v1_pb2 import Service
 from tests.unit.node.ingress.served import Site
 from tests.unit.node.ingress.support import IP, rule
 
@@ -30,22 +31,28 @@ async def location(site: Site, path: str = "/a%2F?b", **more: Any) -> str | None
         return answer.headers.get("Location")
 
 
-async def test_an_ingress_that_restricts_access_is_refused_or_served_but_always_reported(site: Site) -> None:
+async def test_an_ingress_that_restricts_access_is_refused_and_reported(site: Site) -> None:
     await site.publish("admin", rules=[rule("shop.example", "/admin", "web")])
     await annotate(site, "admin", PASSWORD)
     assert [await site.status(path) for path in ("/", "/admin", "//%61dmin/users")] == [200, 403, 403]
     (found,) = await read_ingress_findings(site.client)
     assert str(found).startswith("Ingress default/admin: all requests get 403")
 
-    await annotate(site, "quarterdeck", {RESTRICTED: "serve"})
-    assert await site.status("/admin") == 200
-    (found,) = await read_ingress_findings(site.client)
-    assert "is open to everyone" in found.what
-    assert site.events.reasons() == ["AccessNotEnforced"] * 2
+    await annotate(site, "quarterdeck", {"quarterdeck.dev/restricted-ingresses": "serve"})  # a setting of 0.9.0
+    assert await site.status("/admin") == 403
+    assert site.events.reasons() == ["AccessNotEnforced"]
     assert all("auth-type" in message for *_, message in site.events.said)
 
     await annotate(site, "admin", dict.fromkeys(PASSWORD))
     assert await read_ingress_findings(site.client) == []
+
+
+async def test_a_service_that_restricts_access_through_ingresses_gets_no_requests(site: Site) -> None:
+    for key, status in (("service.beta.kubernetes.io/azure-allowed-ip-ranges", 200), ("haproxy.org/allow-list", 503)):
+        await site.client.patch(Service, "web", {"metadata": {"annotations": {key: "10.0.0.1"}}}, namespace="default")
+        await site.pass_time(*[0.1] * 4)
+        assert await site.status("/") == status
+    assert "haproxy.org/allow-list" in site.events.said[-1][-1]
 
 
 async def test_a_class_redirects_the_hosts_that_have_a_certificate(site: Site) -> None:
@@ -81,7 +88,7 @@ async def test_only_a_trusted_proxy_may_say_that_its_client_used_https(site: Sit
     }  # fmt: skip
 
 
-@pytest.mark.parametrize("setting", [{TRUSTED_PROXIES: "10.0.0.1/8"}, {RESTRICTED: "deny"}, {REDIRECT: "yes"}])
+@pytest.mark.parametrize("setting", [{TRUSTED_PROXIES: "10.0.0.1/8"}, {REDIRECT: "yes"}])
 async def test_a_mistyped_setting_is_refused(site: Site, setting: dict[str, str]) -> None:
     with pytest.raises(ApiError, match=next(iter(setting))):
         await annotate(site, "quarterdeck", setting)
