@@ -16,7 +16,7 @@ from chaos.cluster.observe import processes_of_pods, view
 from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
 from chaos.faults.fault import Fault, integer, known, nodes_only
 from chaos.faults.machines import OnMachines, machines_of
-from chaos.workload.application import container, manifest, replicated
+from chaos.workload.application import container, manifest, privileged_namespace, replicated
 from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
@@ -61,8 +61,7 @@ class _PodsOnMachines(OnMachines):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         objects = injection.args["objects"]
-        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self._namespace}}
-        await run_in_thread(machines_of(cluster).apply, [namespace, *objects])
+        await run_in_thread(machines_of(cluster).apply, [privileged_namespace(self._namespace), *objects])
         wanted = sum(one["spec"].get("replicas", one["kind"] == "Pod") for one in objects)
         deadline_s, started = cluster.clock.monotonic() + _PATIENCE_S, set[str]()
         while len(started) < wanted:

@@ -24,6 +24,7 @@ __all__ = [
     "container",
     "manifest",
     "move_crowded_pod",
+    "privileged_namespace",
     "replicated",
 ]
 
@@ -63,6 +64,12 @@ def manifest(kind: str, name: str, spec: dict[str, Any], namespace: str = NAMESP
     return {"apiVersion": _VERSIONS.get(kind, "v1"), "kind": kind, "metadata": metadata, "spec": spec}
 
 
+def privileged_namespace(name: str = NAMESPACE) -> dict[str, Any]:
+    """Return a Namespace that allows the pods of :func:`container`."""
+    labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+
+
 def container(*command: str, cpu: str = "10m", **fields: Any) -> dict[str, Any]:
     """Return a container that runs a program of the host."""
     requests = {"requests": {"cpu": cpu}}
@@ -90,6 +97,7 @@ def application(pods: int) -> list[dict[str, Any]]:
     client = replicated(CLIENT, pods, {"containers": [container("sleep", "infinity", name=CLIENT)]})
     del client["replicas"]
     return [
+        privileged_namespace(),
         manifest("DaemonSet", CLIENT, client),
         manifest("Deployment", WORKLOAD, replicated(WORKLOAD, pods, {"containers": [server]})),
         manifest("Service", WORKLOAD, {"type": "LoadBalancer", "selector": {"app": WORKLOAD}, "ports": [port]}),

@@ -68,10 +68,11 @@ def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str
         container["image"] = IMAGE
         container["volumeMounts"] = [{"name": n, "mountPath": path, "readOnly": True} for n, path in folders.items()]
         pod["volumes"] = [{"name": name, "hostPath": {"path": path}} for name, path in folders.items()]
+    labels = {**LABELS, "pod-security.kubernetes.io/enforce": "privileged"}
     selector = {"matchLabels": LABELS}
     template = {"metadata": {"labels": LABELS, "annotations": _EVICTABLE}, "spec": pod}
     return [
-        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": LABELS}},
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": labels}},
         _object("apps/v1", "Deployment", {"replicas": PODS_FIRST, "selector": selector, "template": template}),
         _object("v1", "Service", {"selector": LABELS, "ports": [{"port": PORT}]}),
         _object("policy/v1", "PodDisruptionBudget", {"selector": selector, "maxUnavailable": 1}),

@@ -23,7 +23,8 @@ from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 __all__ = ["STATEFUL_SET", "StampFile", "StatefulPods"]
 
 STATEFUL_SET: Final = "chaos-stateful"
-_NAMESPACE: Final = "default"
+#: The only namespace that allows ``image: host`` without a label. A label would outlive the run.
+_NAMESPACE: Final = "kube-system"
 #: Where the pods find the run's folder: at this absolute path, or in their working directory if they have no file
 #: system of their own.
 _EVIDENCE: Final = "evidence"
@@ -98,7 +99,7 @@ class StatefulPods:
         if await self._pods.until(self._settled, _SETTLE_TIMEOUT_S) is None:
             raise QuarterdeckError(
                 f"after {_SETTLE_TIMEOUT_S:g} s, only {self._running()} of {self._count} pods of the StatefulSet "
-                f"{STATEFUL_SET} are running; see: qd describe statefulset {STATEFUL_SET}"
+                f"{STATEFUL_SET} are running; see: qd describe statefulset {STATEFUL_SET} -n {_NAMESPACE}"
             )
 
     async def finish(self) -> None:

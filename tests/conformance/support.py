@@ -104,7 +104,8 @@ class Api:
     def namespace(self, name):
         """Create a namespace for a ``with`` block, and wait for its default ServiceAccount."""
         path = f"/api/v1/namespaces/{name}"
-        self.ok("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
+        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+        self.ok("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         try:
             self.wait(lambda: self.ok("GET", f"{path}/serviceaccounts/default"), 60, "the default ServiceAccount")
             yield name

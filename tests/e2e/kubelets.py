@@ -46,6 +46,9 @@ class MixedCluster:
         file.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
         self.kubectl(f"apply --validate=false -f {file}")
 
+    def allow_host_pods(self) -> None:
+        self.kubectl("label namespace default pod-security.kubernetes.io/enforce=privileged")
+
     def start(self, name: str, spec: dict[str, Any]) -> None:
         self.apply(named("v1", "Pod", name, spec=spec))
         self.kubectl(f"wait pod/{name} --for=condition=Ready {WAIT}")

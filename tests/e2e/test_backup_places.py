@@ -56,7 +56,7 @@ async def start_application(site: DrillSite) -> None:
     await site.found("m1")
     await site.join("m2")
     (site.folder / "application.yaml").write_text(APPLICATION)
-    await site.qd("apply", "-f", "application.yaml")
+    await site.qd("apply", "-f", "examples/privileged/default.yaml", "-f", "application.yaml")
     await wait_for_starts(site, "m2", 1)
 
 

@@ -41,6 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
         assert "This node has joined the cluster" in k1.ok(machines.qd("m1", "token", "create", "--kubelet"))
         made = MixedCluster(k1, folder / "m1" / "kubeconfig")
         made.wait_ready("k1")
+        made.allow_host_pods()
         yield made
 
 

@@ -647,6 +647,8 @@ class Shell(Kubectl):
 def kubectl(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
     qd = Qd(tmp_path_factory.mktemp("commands"))
     qd.ok("local", "up", "--replicas", "3", "--nodes", "2", "--port-base", str(PORT_BASE))
+    qd.ok("certs", "issue", "user", "alice")  # some transcripts would share the cluster, in any order
+    qd.ok("apply", "-f", "examples/privileged/default.yaml")
     yield Shell(qd)
     qd.clean_up()
     assert qd.processes() == []

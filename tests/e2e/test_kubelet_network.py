@@ -65,6 +65,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
         k1.ok(kubeadm)
         k2.ok(kubeadm)
         made = MixedCluster(k1, folder / "m1" / "kubeconfig")
+        made.allow_host_pods()
         for node in NODES:
             made.wait_ready(node)
             serve(made, f"on-{node}", node)

@@ -40,7 +40,7 @@ def workload(kind: str, name: str, replicas: int) -> dict[str, Any]:
 def apply(machines: Machines, *objects: dict[str, Any], on: str = "m1") -> None:
     path = machines.folder / "objects.json"
     path.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-    machines.qd(on, "apply", "-f", str(path))
+    machines.qd(on, "apply", "-f", "examples/privileged/default.yaml", "-f", str(path))
 
 
 def ready_pods(machines: Machines, app: str, on: str = "m1") -> dict[str, str]:

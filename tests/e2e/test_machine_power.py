@@ -53,6 +53,7 @@ def test_an_unplugged_machine_says_nothing_and_returns_with_its_disk_and_a_new_b
 
     machines.add_disk("m1", 1024)
     machines.form_cluster(["m1"])
+    machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
     machines.qd("m1", "apply", "-f", str(WEB))
     machines.qd("m1", "rollout", "status", "deployment/web", "--timeout", "100s")
     before = reported_boot_id()

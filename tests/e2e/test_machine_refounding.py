@@ -47,6 +47,7 @@ def is_healthy(machines):
 def test_the_advice_after_the_loss_of_all_replicas_keeps_every_pod(tmp_path):
     with machines_on(tmp_path, NAMES, network=481) as machines:
         machines.form_cluster(NAMES)
+        machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
         for name in NAMES:
             (tmp_path / "pod.yaml").write_text(POD.replace("NODE", name))
             machines.qd("m1", "apply", "-f", "pod.yaml")

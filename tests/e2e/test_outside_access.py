@@ -76,6 +76,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         as_node = next(line for line in machines.wait_said("m1", " --node").splitlines() if line.endswith(" --node"))
         machines.type("m2", *as_node.split()[1:])
         machines.wait_said("m2", "runs: a node")
+        machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
         machines.qd("m1", "apply", "-f", str(WEB))
         machines.qd("m1", "rollout", "status", "deployment/web", "--timeout", "200s")
         yield Site(machines)

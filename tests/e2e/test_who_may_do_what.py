@@ -178,6 +178,7 @@ def test_each_port_and_route_admits_exactly_the_stated_callers(tmp_path):
         machines.found("m1")
         host, pki = machines.hosts.address("m1"), Pki(tmp_path / "m1/pki")
         kubectl = ("kubectl", "--kubeconfig=m1/kubeconfig", "--cache-dir=cache")
+        machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
         machines.qd("m1", "apply", "-f", "pod.yaml")
         machines.qd("m1", "certs", "issue", "user", "bob", "--role", "edit", "--namespace", "default")
         pki.issue(identity.node("m2"), ["m2"])

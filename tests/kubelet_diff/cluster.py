@@ -13,6 +13,7 @@ import aiohttp
 
 from chaos import releases
 from chaos.cluster.machine_cluster import MachineCluster
+from chaos.workload.application import privileged_namespace
 from tests.kubelet_diff.player import Stage
 from tests.kubelet_diff.pods import IMAGE
 from tests.ports import free_port
@@ -88,6 +89,7 @@ def running_cluster(folder, logs, runtimes, release):
         if release not in ("", releases.newest()):  # a replica of this source tree would refuse the agents
             machines.install(_REPLICA, machines.folder / "release")
         machines.found(_REPLICA, "--no-node")
+        cluster.apply([privileged_namespace()])
         for runtime in AGENTS:
             machines.type(NODES[runtime], *machines.join_commands(_REPLICA)[1], f"--node-arg=--runtime={runtime}")
         if KUBELET in runtimes:

@@ -25,6 +25,10 @@ from tests.year.writer import Writer
 __all__ = ["ACTS", "SHORT", "prepare"]
 
 _WORKLOAD: Final = """
+apiVersion: v1
+kind: Namespace
+metadata: {name: default, labels: {pod-security.kubernetes.io/enforce: privileged}}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: steady}

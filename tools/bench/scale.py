@@ -227,7 +227,9 @@ async def _run_stock(plan: ScalePlan, folder: Path, port_base: int, program: str
 
 
 async def _create_namespaces(front: ApiFront, observer: ClusterObserver, names: Sequence[str]) -> None:
-    await observer.client.create("/api/v1/namespaces", ({"metadata": {"name": name}} for name in names))
+    own = {NAMESPACE: {"pod-security.kubernetes.io/enforce": "privileged"}}  # the prober's pods have ``image: host``
+    namespaces = ({"metadata": {"name": name, "labels": own.get(name, {})}} for name in names)
+    await observer.client.create("/api/v1/namespaces", namespaces)
     for name in names:
         await working(front, name)
 

@@ -81,7 +81,8 @@ class DrillDatabase:
             "template": {"metadata": {"labels": {"app": "db"}}, "spec": pod},
             "volumeClaimTemplates": [{"metadata": {"name": name}, "spec": _CLAIM_SPEC} for name in ("data", "wal")],
         }
-        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
+        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": labels}}
         metadata = {"name": "db", "namespace": NAMESPACE}
         workload = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": spec}
         return f"{json.dumps(namespace)}\n---\n{json.dumps(workload)}\n"
