@@ -112,6 +112,11 @@ class Certificate:
     issuer: str
     generation: int = 0
 
+    @property
+    def issued_s(self) -> float:
+        """When one of our authorities has signed the certificate."""
+        return self.not_before_s + _BACKDATE.total_seconds()
+
     def is_revoked_by(self, revocations: Revocations) -> bool:
         return self.generation < revocations.generation_of(self.common_name)
 

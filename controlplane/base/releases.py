@@ -9,7 +9,16 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-__all__ = ["PREVIOUS", "RELEASES", "SAME_RELEASE", "WAY_FORWARD", "PastRelease", "refusal", "why_too_old"]
+__all__ = [
+    "PREVIOUS",
+    "RELEASES",
+    "SAME_RELEASE",
+    "WAY_FORWARD",
+    "PastRelease",
+    "is_released",
+    "refusal",
+    "why_too_old",
+]
 
 
 class PastRelease(NamedTuple):
@@ -59,6 +68,11 @@ def why_too_old(who: str, build: str) -> str:
     if _parts(number) < _parts(PREVIOUS.number) or (development and number == PREVIOUS.number):
         return refusal(who, number + development)
     return ""
+
+
+def is_released(build: str) -> bool:
+    """Whether this is the build of an earlier release."""
+    return build.endswith(tuple(one.code_id for one in RELEASES))
 
 
 def refusal(who: str, release: str) -> str:

@@ -5,6 +5,7 @@ Every start follows these rules:
 
 - Nothing is started before the specification, the manifest and the ports have been checked.
 - No empty cluster is founded over one that has lost its data, unless the user asks for that.
+- The data of an earlier release is served only after the owner has decided about what relies on its security holes.
 - A start that fails or is interrupted stops everything that it started, and nothing else.
 """
 
@@ -23,9 +24,12 @@ from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.cli.common import err
+from controlplane.cli.old_access import decide_for_local, fail_unless_granted
 from controlplane.cli.rejoin import wait_members
 from controlplane.cli.waiting import POLL_S, Waiter, wait_nodes
 from controlplane.client import GrpcClient
+from controlplane.holes.decision import OldAccess
+from controlplane.holes.granting import finish_grants, save_grants
 from controlplane.local import hints, pods, ports
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.losses import begin_empty, note_complete, refuse_founding
@@ -53,6 +57,7 @@ async def bring_up(
     manifest: Path | None = None,
     timeout_s: float = 60.0,
     new_cluster: bool = False,
+    old_access: OldAccess | None = None,
 ) -> LocalCluster:
     """Start the cluster of a folder, or its missing processes. Return when the cluster serves and the manifest's
     workload is ready.
@@ -64,7 +69,7 @@ async def bring_up(
 
     Raises:
         ConfigError: a number is out of range, a port is in use, chaos has left a fault, the folder contains a cluster
-            with other options, or its cluster has lost its data.
+            with other options, its cluster has lost its data, or ``old_access`` is needed.
         ProcessError: a process ended, or the time limit was reached.
         KeyboardInterrupt: SIGINT or SIGTERM.
     """
@@ -105,6 +110,9 @@ async def bring_up(
         raise
     await refuse_old_processes(cluster)
     before = cluster.running()
+    starts_something = len(before) < len(cluster.names) or _lacks_relays(cluster.spec, wanted)
+    if starts_something and (grants := await decide_for_local(cluster, old_access)):
+        save_grants(root, grants)
     had_pods = any(pods.running(cluster.node_dir(node.name)) for node in cluster.spec.nodes)
     if _lacks_relays(cluster.spec, wanted):
         _add_relays(cluster)
@@ -131,6 +139,9 @@ async def bring_up(
             with Waiter(cluster, timeout_s) as waiter:
                 await wait_members(cluster, waiter)
                 note_complete(cluster)
+                failed = await finish_grants(root, client, err.print)
+                if starts_something:
+                    save_grants(root, ())
                 await wait_nodes(cluster, client, waiter)
                 await _apply(client, manifests, waiter)
     except asyncio.CancelledError:
@@ -145,6 +156,7 @@ async def bring_up(
         reservation.close()
         for signum in (signal.SIGINT, signal.SIGTERM):
             loop.remove_signal_handler(signum)
+    fail_unless_granted(failed)
     return cluster
 
 

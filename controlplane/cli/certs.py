@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime as dt
 import json
-import os
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +25,12 @@ from controlplane.client.members_client import MembersClient
 from controlplane.kube.backups import moment_text
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import kubeconfig_of, save, servers_of, shared_address
-from controlplane.local.pki import ADMIN, FOLDER, IssuedCertificate, Pki
+from controlplane.local.pki import ADMIN, IssuedCertificate, Pki
 from controlplane.machine.api_address import load_address
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.contexts import contexts_of
 from controlplane.machine.rotation_steps import AuthorityRotation, RotationOptions
-from controlplane.machine.settings import MachineSettings, default_folder, has_authority_key
+from controlplane.machine.settings import MachineSettings, has_authority_key
 
 __all__ = ["certs"]
 
@@ -67,15 +66,7 @@ _names = click.option(
 def certs(context: click.Context, pki: Path | None) -> None:
     """Make, renew and show the certificates of members, nodes and users. Running processes load renewed certificates
     within seconds, without a restart."""
-    context.meta[__name__] = Pki(pki or _default_pki(settings_of(context)))
-
-
-def _default_pki(settings: CliSettings) -> Path:
-    if (cluster := settings.folder or find_folder()) is not None:
-        return cluster / FOLDER
-    if not Path(FOLDER).exists() and os.access(default_folder() / "machine.json", os.R_OK):
-        return default_folder() / FOLDER
-    return Path(FOLDER)
+    context.meta[__name__] = Pki(pki) if pki else settings_of(context).pki()
 
 
 def pki_of_command(context: click.Context) -> Pki:

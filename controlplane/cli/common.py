@@ -31,6 +31,7 @@ from controlplane.transport.tls import Reloader, TlsFiles
 if TYPE_CHECKING:
     from controlplane.cli.kubeconfig import KubeconfigCluster
     from controlplane.client.http_client import HttpClient
+    from controlplane.local.pki import Pki
     from controlplane.machine.admin import ClusterAdmin
 
 __all__ = [
@@ -341,6 +342,18 @@ class CliSettings:
         from controlplane.machine.settings import reached_from_here  # a slow import: cryptography
 
         return reached_from_here(self.folder)
+
+    def pki(self) -> Pki:
+        """Return the certificates of the local cluster here, of ``./pki``, or of this machine."""
+        # These imports are slow.
+        from controlplane.local import pki
+        from controlplane.machine.settings import default_folder
+
+        if (cluster := self.folder or find_folder()) is not None:
+            return pki.Pki(cluster / pki.FOLDER)
+        if not Path(pki.FOLDER).exists() and os.access(default_folder() / "machine.json", os.R_OK):
+            return pki.Pki(default_folder() / pki.FOLDER)
+        return pki.Pki(Path(pki.FOLDER))
 
     def local(self) -> LocalCluster:
         """Return the local cluster in the folder. Raises ConfigError if there is none."""

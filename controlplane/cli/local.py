@@ -12,11 +12,13 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from controlplane.base.errors import ConfigError
 from controlplane.base.volume_notes import volumes_in
 from controlplane.cli.bring_up import bring_up
 from controlplane.cli.common import CliSettings, coroutine, err, settings_of
 from controlplane.cli.examples import ExampleFile
 from controlplane.cli.local_restore import restore_local
+from controlplane.cli.old_access import decide_for_local, old_access_option
 from controlplane.cli.options import (
     GroupWithAliases,
     Seconds,
@@ -29,6 +31,7 @@ from controlplane.cli.restore_choices import choice_options
 from controlplane.cli.tables import table
 from controlplane.cli.waiting import POLL_S
 from controlplane.client import GrpcClient, NotFoundError
+from controlplane.holes.decision import OldAccess
 from controlplane.local import etcdctl, hints
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.kubeconfig import shared_address, write_kubeconfig
@@ -100,6 +103,7 @@ def local() -> None:
     help="How long to wait until the cluster serves.",
 )
 @click.option("--new-cluster", is_flag=True, help="Found an empty cluster, although an earlier one has lost its data.")
+@old_access_option
 @click.pass_context
 @coroutine
 async def up(
@@ -115,6 +119,7 @@ async def up(
     manifest: Path | None,
     timeout_s: float,
     new_cluster: bool,
+    old_access: OldAccess | None,
 ) -> None:
     """Start the cluster of this folder, or its missing processes, and wait until it serves.
 
@@ -141,6 +146,7 @@ async def up(
         manifest=manifest,
         timeout_s=timeout_s,
         new_cluster=new_cluster,
+        old_access=old_access,
     )
     await warnings
     err.print(f"serving after {time.monotonic() - began:.1f} s")
@@ -267,6 +273,11 @@ async def start(context: click.Context, name: str) -> None:
     refuse_broken(cluster.root)
     refuse_founding(cluster, [name])
     before = cluster.processes.pid(name)
+    if before is None:
+        try:
+            await decide_for_local(cluster, None)
+        except ConfigError as error:
+            raise ConfigError(f"{error}. That is an option of `qd local up`, which also starts {name}") from error
     pid = cluster.start(name)
     if before is not None:
         err.print(f"{name} runs already, pid {pid}")
@@ -324,7 +335,7 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
 @coroutine
 async def restore(
     context: click.Context, path: Path, yes: bool, timeout_s: float, dry_run: bool, with_settings: bool,
-    allow_unreadable: bool,
+    allow_unreadable: bool, old_access: OldAccess | None,
 ) -> None:  # fmt: skip
     """Bring the control plane back from a snapshot: new data directories for all replicas, then start them.
 
@@ -335,7 +346,10 @@ async def restore(
     from controlplane.recovery.restore import RestoreChoices  # a slow import
 
     cluster, choices = settings_of(context).local(), RestoreChoices(with_settings, allow_unreadable)
-    await restore_local(cluster, path, said=str(path), yes=yes, dry_run=dry_run, timeout_s=timeout_s, choices=choices)
+    await restore_local(
+        cluster, path, said=str(path), yes=yes, dry_run=dry_run, timeout_s=timeout_s, choices=choices,
+        old_access=old_access,
+    )  # fmt: skip
 
 
 @local.command("add-node")

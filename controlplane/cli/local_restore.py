@@ -16,9 +16,12 @@ from typing import TYPE_CHECKING
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
+from controlplane.cli.old_access import fail_unless_granted
 from controlplane.cli.options import may_proceed
 from controlplane.cli.waiting import Waiter, wait_replicas
 from controlplane.client import GrpcClient
+from controlplane.holes.decision import OldAccess
+from controlplane.holes.granting import finish_grants, save_grants
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
 from controlplane.local.replaced import next_folder, save_kept_state
@@ -36,7 +39,7 @@ __all__ = ["restore_local"]
 
 async def restore_local(
     cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool = True, timeout_s: float = 60.0,
-    dry_run: bool = False, choices: RestoreChoices | None = None,
+    dry_run: bool = False, choices: RestoreChoices | None = None, old_access: OldAccess | None = None,
 ) -> None:  # fmt: skip
     """Restore a local cluster, for ``qd snapshot restore`` if no replica is running.
     ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one. A folder
@@ -54,7 +57,7 @@ async def restore_local(
     from controlplane.recovery.restore import RestoreChoices
 
     choices = choices or RestoreChoices()
-    settings = LocalSettings(cluster, choices)
+    settings = LocalSettings(cluster, choices, old_access)
     await asyncio.to_thread(_check, cluster, path, force=force, is_thorough=dry_run)
     kept = next_folder(cluster)
     try:
@@ -126,6 +129,7 @@ async def _restore(
         restored = await asyncio.to_thread(
             restore_replicas, cluster, path, force=force, installation=settings.kept, notes=notes
         )
+    save_grants(cluster.root, settings.grants or ())
     try:
         with Waiter(cluster, timeout_s, [r.name for r in cluster.spec.replicas]) as waiter:
             await wait_replicas(cluster, waiter)
@@ -133,6 +137,7 @@ async def _restore(
         err.print("! if the cluster made backups, run `qd backup enable` again once it serves")
         raise
     async with GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials()) as api:
+        failed = await finish_grants(cluster.root, api, err.print)
         for line in await restored_bindings(api):
             err.print(f"the restore {line}")
         await settings.continue_backups(api)
@@ -144,3 +149,4 @@ async def _restore(
         f"restored {restored.keys} keys; recovery point: {point}; serving at revision {restored.revision} after "
         f"{time.monotonic() - began:.2f} s; state hash {restored.state_hash}"
     )
+    fail_unless_granted(failed)

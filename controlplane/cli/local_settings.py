@@ -12,14 +12,16 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.cli.backup_location import resume_backups
 from controlplane.cli.common import Client, err
+from controlplane.cli.old_access import decide_for_snapshot, local_encryption
 from controlplane.cli.restore_choices import print_settings
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import read_settings, write_settings
+from controlplane.holes.decision import OldAccess
+from controlplane.holes.grants import Grant
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.installation import stopped_installation
 from controlplane.machine.backups import ClusterKeys
-from controlplane.machine.settings import flag_value
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.carry_over import for_new_cluster
 from controlplane.recovery.download import download_installation
@@ -28,7 +30,7 @@ from controlplane.recovery.installation import Installation
 from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.readability import read_encryption
 from controlplane.recovery.restore import RestoreChoices
-from controlplane.store.snapshot import SnapshotState, load
+from controlplane.store.snapshot import load
 
 __all__ = ["LocalSettings"]
 
@@ -39,26 +41,42 @@ class LocalSettings:
     Attributes:
         kept: the installation after the restore. None: the present one is lost, so the snapshot's returns.
         differences: the lines that :meth:`compare` has printed.
+        grants: what the owner has chosen to grant, once :meth:`compare` has read a snapshot.
     """
 
-    def __init__(self, cluster: LocalCluster, choices: RestoreChoices) -> None:
+    def __init__(self, cluster: LocalCluster, choices: RestoreChoices, old_access: OldAccess | None = None) -> None:
         if cluster.spec.store and choices.with_settings:
             raise ConfigError(
                 "--with-settings does not work on etcd, because the replicas write the present settings back after "
                 "etcd's own restore. Change the settings afterwards with their commands"
             )
-        keys = flag_value(cluster.spec.extra_replica_args, "--encryption-provider-config")
         self._cluster = cluster
-        self._choices = replace(choices, encryption_config=cluster.root / keys if keys else None)
+        self._choices = replace(choices, encryption_config=local_encryption(cluster))
+        self._old_access = old_access
+        self.grants: list[Grant] | None = None
         self.kept: Installation | None = None
         self.differences: list[str] = []
 
     async def compare(self, snapshot: Path) -> None:
         """Check the encryption keys, decide about the installation, and print the differences that are new."""
-        state = await asyncio.to_thread(self._load, snapshot)
-        if state is None:
-            return
+        with tempfile.TemporaryDirectory(dir=self._cluster.root) as scratch:
+            if self._cluster.spec.store:
+                converted = Path(scratch, "etcd.snapshot")
+                try:
+                    await asyncio.to_thread(convert_etcd_snapshot, snapshot, converted)
+                except ConfigError as error:  # etcd can restore a file without objects
+                    err.print(f"! the settings cannot be compared: {error}")
+                    return
+                snapshot = converted
+            await self._compare(snapshot)
+
+    async def _compare(self, snapshot: Path) -> None:
+        state = await asyncio.to_thread(lambda: load(read_snapshot_file(snapshot)[1]))
         self._choices.check_readable(state.keyspace)
+        if self.grants is None:
+            self.grants = await decide_for_snapshot(
+                snapshot, self._cluster.pki, self._old_access, is_local=True, encryption=self._choices.encryption_config
+            )
         if (present := await self._present()) is None:
             return
         saved = Installation.of(state)
@@ -71,17 +89,6 @@ class LocalSettings:
             for_new_cluster(kept, read_encryption(self._choices.encryption_config)),
             differences,
         )
-
-    def _load(self, snapshot: Path) -> SnapshotState | None:
-        if not self._cluster.spec.store:
-            return load(read_snapshot_file(snapshot)[1])
-        with tempfile.TemporaryDirectory(dir=self._cluster.root) as scratch:
-            try:
-                convert_etcd_snapshot(snapshot, converted := Path(scratch, "etcd.snapshot"))
-            except ConfigError as error:  # etcd can restore a file without objects
-                err.print(f"! the settings cannot be compared: {error}")
-                return None
-            return load(read_snapshot_file(converted)[1])
 
     async def _present(self) -> Installation | None:
         cluster = self._cluster

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from controlplane.cli.common import err
+from controlplane.cli.old_access import old_access_option
 
 __all__ = ["choice_options", "print_settings"]
 
@@ -15,7 +16,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def choice_options(function: F) -> F:
-    """Add the options of ``RestoreChoices``."""
+    """Add the options of ``RestoreChoices``, and ``--old-access``."""
+    function = old_access_option(function)
     function = click.option(
         "--allow-unreadable", is_flag=True, help="Go on although the encryption keys do not open all objects."
     )(function)

@@ -29,6 +29,7 @@ from controlplane.cli.server_restore import check_source, restore_cluster
 from controlplane.cli.snapshot.source import Source
 from controlplane.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
 from controlplane.doctor.checkup import warn_about_machine
+from controlplane.holes.decision import OldAccess
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
 from controlplane.machine import life, refounding, trial
@@ -338,6 +339,7 @@ async def server(
     new_authority: bool,
     with_settings: bool,
     allow_unreadable: bool,
+    old_access: OldAccess | None,
     **options: Any,
 ) -> None:
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
@@ -353,8 +355,8 @@ async def server(
         raise ConfigError("--restore creates a cluster with the built-in store: afterwards, run `qd store move`")
     if source is None and (key_file or cluster_keys or new_authority):
         raise ConfigError("--key-file, --cluster-keys and --new-authority need --restore")
-    if source is None and (with_settings or allow_unreadable):
-        raise ConfigError("--with-settings and --allow-unreadable need --restore")
+    if source is None and (with_settings or allow_unreadable or old_access):
+        raise ConfigError("--with-settings, --allow-unreadable and --old-access need --restore")
     if source is None and (to_time or old_cluster or keep_node):
         raise ConfigError("--to-time, --cluster and --keep-node need --restore")
     if new_cluster and source is not None:
@@ -415,6 +417,7 @@ async def server(
                 in_place=survivor,
                 with_settings=with_settings,
                 allow_unreadable=allow_unreadable,
+                old_access=old_access,
                 on_missing=missing.append,
             )
             write_private(folder / _ORIGIN_FILE, origin.encode())

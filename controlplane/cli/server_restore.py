@@ -17,8 +17,11 @@ from controlplane.base.restic import INSTALL_HINT, Restic
 from controlplane.cli.backup.common import given_secret
 from controlplane.cli.backup_location import warn_about_token
 from controlplane.cli.common import err
+from controlplane.cli.old_access import decide_for_snapshot
 from controlplane.cli.snapshot.source import Source, snapshot_file
 from controlplane.diagnosis.timeline import note_offline
+from controlplane.holes.decision import OldAccess
+from controlplane.holes.granting import save_grants
 from controlplane.kube.backups import BackupSettings, moment_text
 from controlplane.machine.admin import login_name
 from controlplane.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
@@ -60,10 +63,11 @@ async def restore_cluster(
     on_missing: Callable[[str], None] = lambda _: None,
     with_settings: bool = False,
     allow_unreadable: bool = False,
+    old_access: OldAccess | None = None,
 ) -> MachineSettings:
     """Create the first machine of a cluster from backups. ``survivors`` are nodes that still have their volumes.
     ``on_missing`` receives each printed line about data that does not come back. The installation is the newest
-    one in the backups; the last two arguments are those of ``RestoreChoices``.
+    one in the backups; ``with_settings`` and ``allow_unreadable`` are those of ``RestoreChoices``.
 
     ``in_place`` is a machine that has lost only its replica's data. It keeps its settings, and all nodes count as
     survivors unless some are named.
@@ -110,12 +114,16 @@ async def restore_cluster(
             encryption = flag_value(machine.replica_args, "--encryption-provider-config")
             choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
             kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)
+            grants = await decide_for_snapshot(
+                snapshot, pki_of(folder), old_access, is_local=False, encryption=choices.encryption_config
+            )
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, None if in_place and not survivors else survivors, recovery,
                 present, settings.place_id if settings else "",
             )  # fmt: skip
             lines += [f"the restore {line}" for line in await returning_bindings(snapshot, None)]
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned, installation=kept)
+            save_grants(folder, grants)
     action = f"{login_name()}@{machine.name} restored the state of {moment_text(header.created_at_ms)} on a new machine"
     for text in (action, *(f"the restore {line}" for line in differences)):
         note_offline(folder / "replica", text, SystemClock().wall_ms())

@@ -18,8 +18,10 @@ class Reliance:
         effect: what happens to the subject with this release, such as ``its clients get 403``. Without a grant, it
             also says what the owner can do.
         grant: the write that prevents the effect. Several subjects may share one.
+        needs_decision: False if the stored state does not show that the subject exists.
     """
 
     subject: str
     effect: str
     grant: Grant | None = None
+    needs_decision: bool = True

@@ -1,9 +1,9 @@
-"""Reads the snapshot of a cluster, and lists what relies on a hole."""
+"""Reads the snapshot of a cluster, and lists what relies on a hole. All functions block."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,26 +11,62 @@ from controlplane.base.identity import Identity
 from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.reliance import Reliance
 from controlplane.holes.users import find_users_without_roles
-from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.recovery.resources import contents_of
+from controlplane.recovery.resources import Contents, contents_of
+from controlplane.recovery.snapshot_file import contents
+from controlplane.store.key_classes import HOLES_CLOSED, ROLES_KEY
 
-__all__ = ["FINDERS", "find_reliances"]
+__all__ = ["FINDERS", "review_namespace", "review_snapshot"]
 
 FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (find_users_without_roles,)
-
 #: No finder reads these objects, of which a cluster can have very many.
 _SKIPPED: Final = (b"/registry/events/", b"/registry/leases/", b"/registry/configmaps/")
-_ROLES_KEY: Final = b"/quarterdeck/roles"
 
 
-def find_reliances(
-    keys: Sequence[KeyValue], users: Sequence[Identity] = (), *, is_local: bool = False, encryption: Path | None = None
+def review_snapshot(
+    snapshot: Path,
+    users: Sequence[Identity],
+    *,
+    is_local: bool,
+    encryption: Path | None,
+    is_of_old_replicas: bool = False,
 ) -> list[Reliance]:
-    """Review all keys of a cluster. ``encryption`` is the replicas' file of keys. Blocks. Raises ConfigError."""
-    stored = (one for one in keys if one.key.startswith(b"/registry/") and not one.key.startswith(_SKIPPED))
-    contents = contents_of(stored, encryption)
+    """Review a plain snapshot file, unless a leader of this release has written to its state.
+
+    Args:
+        encryption: the replicas' file of keys.
+        is_of_old_replicas: review it in any case, because replicas with the holes serve that state.
+
+    Raises:
+        ConfigError, CorruptStateError: a file cannot be read.
+    """
+    keys = contents(snapshot)
+    if not is_of_old_replicas and any(one.key == ROLES_KEY and one.value == HOLES_CLOSED for one in keys):
+        return []
+    saved = contents_of((one for one in keys if not one.key.startswith(_SKIPPED)), encryption)
+    cluster = OldCluster(_by_kind(saved, ""), users, is_local, has_roles=bool(saved.roles))
+    return [*(reliance for find in FINDERS for reliance in find(cluster)), *_unreadable(saved)]
+
+
+def review_namespace(saved: Contents, namespace: str, *, is_local: bool) -> list[Reliance]:
+    """Like :func:`review_snapshot`, but for the objects of one namespace."""
+    if saved.roles == HOLES_CLOSED:
+        return []
+    cluster = OldCluster(_by_kind(saved, namespace), is_local=is_local)
+    return [reliance for find in FINDERS if find is not find_users_without_roles for reliance in find(cluster)]
+
+
+def _by_kind(saved: Contents, namespace: str) -> dict[str, list[Any]]:
+    """Sort the objects of a namespace, and those without one. An empty name means all namespaces."""
     objects: defaultdict[str, list[Any]] = defaultdict(list)
-    for which, obj in contents.objects.items():
-        objects[which.kind].append(obj)
-    cluster = OldCluster(dict(objects), users, is_local, has_roles=any(one.key == _ROLES_KEY for one in keys))
-    return [reliance for find in FINDERS for reliance in find(cluster)]
+    for which, obj in saved.objects.items():
+        if not namespace or which.namespace in ("", namespace):
+            objects[which.kind].append(obj)
+    return dict(objects)
+
+
+def _unreadable(saved: Contents) -> Iterator[Reliance]:
+    if keys := sorted(key for key in saved.unreadable if not key.startswith("/registry/secrets/")):
+        yield Reliance(
+            f"{len(keys)} objects, such as {keys[0]}",
+            f"not checked, because they cannot be read here: {saved.unreadable[keys[0]]}",
+        )

@@ -21,6 +21,11 @@ _RBAC: Final = "rbac.authorization.k8s.io"
 #: Up to 0.9.0, this binding gave full access to every user whose certificate lacked that group.
 _OPEN_BINDING: Final = "users-may-do-everything"
 _LIMITED: Final = "quarterdeck:limited"
+_UNKNOWN_USERS: Final = Reliance(
+    "users whose certificates were issued without --role on another machine, if there are any",
+    "they will have no access until you bind a role to them",
+    needs_decision=False,
+)
 
 
 def is_open_to_users(cluster: OldCluster) -> bool:
@@ -32,6 +37,8 @@ def find_users_without_roles(cluster: OldCluster) -> Iterator[Reliance]:
     """A binding that names the user shows that the owner has chosen a role. Such a user is listed without a grant."""
     if not is_open_to_users(cluster):
         return
+    if not cluster.is_local:
+        yield _UNKNOWN_USERS
     users = {one.name: one for one in (*cluster.users, *_signed_on_request(cluster)) if _has_used_the_hole(one)}
     roles = _roles_by_subject(cluster)
     for name, user in sorted(users.items()):

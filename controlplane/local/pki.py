@@ -17,6 +17,7 @@ A renewed certificate has a new key, and the same subject and names as before. R
 
 from __future__ import annotations
 
+import math
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -246,6 +247,17 @@ class Pki:
         parts += [path for group in _GROUPS.values() for path in sorted((self.folder / group).glob("*.crt"))]
         authorities = [IssuedCertificate(self.ca, found) for _, found in self._authorities()] if self.exists else []
         return authorities + [IssuedCertificate(path, self._read(path)) for path in parts if path.is_file()]
+
+    def users(self, issued_before_ms: float = math.inf) -> list[Identity]:
+        """Return the users whose certificates in this folder are valid now, except the administrator."""
+        now_s = self._clock.wall_ms() / 1000
+        revocations = self.revocations()
+        certificates = map(self._read, sorted((self.folder / _GROUPS[IdentityKind.USER]).glob("*.crt")))
+        return [
+            one.identity
+            for one in certificates
+            if one.is_valid_at(now_s) and not one.is_revoked_by(revocations) and one.issued_s * 1000 <= issued_before_ms
+        ]
 
     def _read(self, path: Path) -> Certificate:
         try:

@@ -18,6 +18,8 @@ from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
+from controlplane.client import GrpcClient
+from controlplane.holes.granting import finish_grants
 from controlplane.local.pki import ADMIN
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.discovery import answering, find_replicas, find_restored, forget_moved, load_moved, save_moved
@@ -150,6 +152,8 @@ async def _serve_replica(
             machine = replace(MachineSettings.load(folder) or machine, started=True)
             machine.save(folder)
             running.start_agent(machine)
+            async with GrpcClient([machine.client], credentials=Reloader(pki_of(folder).admin)) as client:
+                await finish_grants(folder, client, running.say)
             await finish_recovery(folder, machine.client, running.say, clock)
             upkeep = ReplicaUpkeep(running, machine, cluster, addresses)
             upkeep.write_kubeconfig([], "")

@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -22,14 +23,19 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import write_private
 from controlplane.base.process import version
+from controlplane.base.releases import is_released
 from controlplane.diagnosis.maintenance import LOCK_TTL_S, MaintenanceKind
+from controlplane.holes.decision import OldAccess, decide
+from controlplane.holes.granting import write_grants
+from controlplane.holes.grants import Grant
+from controlplane.holes.review import review_snapshot
 from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.maintenance_lock import MaintenanceError, MaintenanceLock
 from controlplane.machine.programs import command_of, is_installed_build, is_serving, try_programs
 from controlplane.machine.running import AGENT, COMMAND, MAKE_ROOM, REPLICA, processes_of
-from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.machine.status import ClusterStatus, read_status
 from controlplane.machine.unit import renew as renew_unit
 from controlplane.machine.upgrade import (
@@ -63,12 +69,13 @@ _SNAPSHOTS_KEPT: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class UpgradeCaller:
-    """The command that upgrades: its line, its time limit, and how it prints progress and results."""
+    """The command that upgrades: its line, its time limit, how it prints progress and results, and its choice."""
 
     command: str
     timeout_s: float
     say: Callable[[str], None]
     show: Callable[[str], None]
+    old_access: OldAccess | None = None
 
 
 async def upgrade_machine(folder: Path, machine: MachineSettings, caller: UpgradeCaller, *, dry_run: bool) -> None:
@@ -169,6 +176,7 @@ class _Run:
             _tell(name, decided, self.caller.show)
             await self.lock.check_free()
             _refuse(name, decided)
+            await self._review(decided)
             return
         with suppress(StatusError):  # the plan checks this again, and waits for an election
             parts, _ = await self._look()
@@ -177,12 +185,15 @@ class _Run:
         async with self.lock:
             decided = await self._safe_plan()
             _refuse(name, decided)
+            grants = await self._review(decided)
             for warning in decided.warnings:
                 self.caller.say(f"! {warning}")
             for step in decided.steps:
                 self.caller.say(f"{name}: {step.value}")
                 try:
                     await self._do(step)
+                    if step is UpgradeStep.SNAPSHOT:  # the snapshot is the way back from the grants, too
+                        await self._grant(grants)
                 except asyncio.CancelledError:
                     # The old replica may still look healthy and be about to stop. No other one may stop at that time.
                     self.lock.must_expire = step in (UpgradeStep.REPLACE, UpgradeStep.WAIT)
@@ -239,6 +250,25 @@ class _Run:
                     raise
             await self.admin.clock.sleep(_POLL_S)
 
+    async def _review(self, decided: UpgradePlan) -> list[Grant]:
+        """List what relies on a hole of the old replica, and return the grants that the owner has chosen. Raises
+        ConfigError if the owner has to decide first."""
+        if UpgradeStep.REPLACE not in decided.steps:
+            return []
+        keys = flag_value(self.machine.replica_args, "--encryption-provider-config")
+        with tempfile.TemporaryDirectory(dir=self.folder) as scratch:
+            snapshot = Path(scratch, "present.snapshot")
+            await download_snapshot(self.admin.endpoints, self.admin.tls, snapshot)
+            found = await asyncio.to_thread(
+                review_snapshot,
+                snapshot,
+                pki_of(self.folder).users(),
+                is_local=False,
+                encryption=self.folder / keys if keys else None,
+                is_of_old_replicas=is_released(self.before),
+            )
+        return decide(found, self.caller.old_access, self.caller.say, is_serving=True)
+
     async def _pods(self) -> list[Pod]:
         pods = (await self.admin.api.list(Pod, namespace="", field_selector=f"spec.nodeName={self.machine.name}")).items
         return [pod for pod in pods if not pod.metadata.HasField("deletionTimestamp")]
@@ -270,6 +300,13 @@ class _Run:
                 await self._replace()
             case UpgradeStep.WAIT:
                 await self._wait()
+
+    async def _grant(self, grants: list[Grant]) -> None:
+        if await write_grants(self.admin.api, grants, self.caller.say):
+            raise MaintenanceError(
+                f'{self.machine.name} still runs its old release. Run the commands marked "not confirmed", and repeat '
+                "`qd upgrade`"
+            )
 
     async def _save_snapshot(self) -> None:
         path = self.folder / f"before-upgrade-of-{self.before}.qdsnap"

@@ -33,6 +33,7 @@ from controlplane.kube.names import check_path_segment
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.recovery.snapshot_file import contents
+from controlplane.store.key_classes import ROLES_KEY
 
 _OWN: Final = b"/quarterdeck/"
 #: Metadata fields that are set by the server or depend on the time.
@@ -105,13 +106,14 @@ class Contents:
     """The contents of a snapshot: objects as messages, and digests of plain keys.
 
     ``unreadable`` maps keys below the prefix of objects that cannot be decoded to the reason. ``infos`` contains the
-    kind information of objects that are ``Unstructured``.
+    kind information of objects that are ``Unstructured``. ``roles`` is the value of ``ROLES_KEY``.
     """
 
     objects: dict[ObjectId, Any] = field(default_factory=dict)
     keys: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, str] = field(default_factory=dict)
     infos: dict[ObjectId, KindInfo] = field(default_factory=dict)
+    roles: bytes = b""
 
     def info(self, which: ObjectId) -> KindInfo:
         """Return the client's kind information for one of the objects."""
@@ -156,7 +158,9 @@ def contents_of(source: Path | Iterable[KeyValue], encryption_config: Path | Non
                 continue
             except ApiError as error:
                 found.unreadable[key] = error.message
-        if not kv.key.startswith(_OWN):
+        if kv.key == ROLES_KEY:
+            found.roles = kv.value
+        elif not kv.key.startswith(_OWN):
             found.keys[key] = f"sha256:{hashlib.sha256(kv.value).hexdigest()} ({len(kv.value)} bytes)"
     return found
 

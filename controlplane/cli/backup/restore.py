@@ -8,8 +8,9 @@ retained volume.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import click
@@ -20,12 +21,15 @@ from controlplane.cli.backup.claims import ClaimRestore, claim_for, order_claims
 from controlplane.cli.backup.common import current_status
 from controlplane.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
-from controlplane.cli.common import Client, coroutine, fail, settings_of
+from controlplane.cli.common import Client, coroutine, err, fail, settings_of
+from controlplane.cli.old_access import old_access_option
 from controlplane.cli.options import destructive_options, offer_namespaces
 from controlplane.cli.snapshot.source import encryption_option, parse_time_ms
 from controlplane.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.client.backup_objects import CLAIMS, list_backups, list_local_volumes
 from controlplane.client.storage_objects import read
+from controlplane.holes.decision import OldAccess
+from controlplane.holes.saved_objects import settle_namespace
 from controlplane.kube.backups import RESTORED, VolumeBackup, moment_text, order_of
 from controlplane.kube.names import check_name_label, check_name_subdomain
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
@@ -33,7 +37,7 @@ from controlplane.recovery.objects.history import ClusterHistory
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live, plan_namespace, volume_id
 from controlplane.recovery.objects.selection import CLAIM, follows_claims
 from controlplane.recovery.objects.undo import UndoRecord
-from controlplane.recovery.resources import ObjectId
+from controlplane.recovery.resources import Contents, ObjectId
 
 __all__ = ["restore"]
 
@@ -69,6 +73,7 @@ class _Restore:
 @encryption_option
 @destructive_options
 @click.option("--no-undo", is_flag=True, help="Do not save the present objects first.")
+@old_access_option
 @click.pass_context
 @coroutine
 async def restore(
@@ -82,6 +87,7 @@ async def restore(
     dry_run: bool,
     yes: bool,
     no_undo: bool,
+    old_access: OldAccess | None,
 ) -> None:
     """Restore a namespace with its volumes, or one claim, from the newest backup or that of an earlier time.
 
@@ -97,6 +103,8 @@ async def restore(
     if new_name is not None and (check_name_subdomain if claim else check_name_label)(new_name):
         raise ConfigError(f"--as {new_name!r}: must be a name of lower-case letters, digits and '-'")
     time_ms = None if to_time is None else parse_time_ms(to_time)
+    is_local = settings_of(context).local_at(settings_of(context).endpoints) is not None
+    settle = partial(settle_namespace, namespace=namespace, choice=old_access, say=err.print, is_local=is_local)
     async with settings_of(context).connected() as client:
         backups = await list_backups(client, (await current_status(client)).plan.place_id)
         target = namespace if claim else new_name or namespace
@@ -109,7 +117,7 @@ async def restore(
                 await _plan_claim(client, plan, claim, new_name or claim, choice)
             else:
                 history = await open_history(settings_of(context), client, encryption_provider_config)
-                await _plan_namespace(client, plan, history, namespace, choice)
+                await _plan_namespace(client, plan, history, namespace, choice, settle)
         except AmbiguousRestoreError as error:
             commands = "".join(f"\n  {command_for(context, one)}" for one in error.choices)
             raise ConfigError(f"{error}\nchoose with one of these commands:{commands}") from error
@@ -139,11 +147,17 @@ async def _plan_claim(client: Client, plan: _Restore, claim: str, name: str, cho
 
 
 async def _plan_namespace(
-    client: Client, plan: _Restore, history: ClusterHistory, namespace: str, choice: BackupChoice
+    client: Client,
+    plan: _Restore,
+    history: ClusterHistory,
+    namespace: str,
+    choice: BackupChoice,
+    settle: Callable[[Contents], None],
 ) -> None:
     record, time_ms, backups = plan.record, choice.time_ms, choice.backups
     state = await asyncio.to_thread(read_namespace, history, namespace, record.state_ms or time_ms, backups)
     click.echo(f"objects of {namespace}: revision {state.revision}, {moment_text(state.time_ms)}")
+    settle(state.contents)
     files = await choose_backups(client, state.contents, namespace, record, choice)
     plan.objects = await plan_namespace(
         client, state.contents, namespace, now_ms=record.time_ms, target=record.namespace, with_files=files

@@ -9,9 +9,12 @@ from pathlib import Path
 import click
 
 from controlplane.cli.common import coroutine, err, settings_of
+from controlplane.cli.old_access import review_file
 from controlplane.cli.options import output_option
 from controlplane.cli.snapshot.place import KEY_OPTION, local_place, scratch_folder
+from controlplane.cli.snapshot.source import encryption_option
 from controlplane.cli.tables import table
+from controlplane.holes.decision import describe
 from controlplane.recovery.point_in_time import format_time, materialize
 from controlplane.recovery.snapshot_file import SnapshotSummary, summary_of
 
@@ -19,20 +22,35 @@ from controlplane.recovery.snapshot_file import SnapshotSummary, summary_of
 @click.command()
 @click.argument("path", required=False, metavar="[PATH|URL]")
 @KEY_OPTION
+@encryption_option
 @output_option
 @click.pass_context
 @coroutine
-async def inspect(context: click.Context, path: str | None, key_file: Path | None, output: str) -> None:
+async def inspect(
+    context: click.Context,
+    path: str | None,
+    key_file: Path | None,
+    encryption_provider_config: Path | None,
+    output: str,
+) -> None:
     """Show the number of keys of each kind and their size, for a snapshot file or the newest state in a folder or URL
-    of backups. Default: the local cluster's backups. The file is verified completely."""
-    location = path or local_place(settings_of(context))
+    of backups. Default: the local cluster's backups. The file is verified completely.
+
+    For the state of an earlier release, it also lists what relies on its security holes, as `qd upgrade` does.
+    """
+    settings = settings_of(context)
+    location = path or local_place(settings)
     with scratch_folder() as scratch:
         found = materialize(location, key_file=key_file, scratch=scratch, say=err.print)
         contents = summary_of(found.path)
+        is_local = settings.local_at(settings.endpoints) is not None
+        reliances = review_file(found.path, settings.pki(), is_local=is_local, encryption=encryption_provider_config)
     if output == "json":
         click.echo(json.dumps(_as_dict(contents, found.snapshot, found.entries_replayed), indent=2))
     else:
         click.echo(_text(contents, found.snapshot, found.entries_replayed))
+    for line in describe(reliances):
+        err.print(line)
 
 
 def _as_dict(contents: SnapshotSummary, source: str, replayed: int) -> dict[str, object]:

@@ -31,12 +31,15 @@ from controlplane.cli.common import (
 )
 from controlplane.cli.global_options import given_namespace, is_typed
 from controlplane.cli.local_restore import restore_local
+from controlplane.cli.old_access import decide_for_snapshot, fail_unless_granted
 from controlplane.cli.options import command_line, context_note, destructive_options, may_proceed, offer_namespaces
 from controlplane.cli.restore_choices import choice_options, print_settings
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, OperatorClient, UnavailableError
 from controlplane.config import parse_initial_cluster
 from controlplane.diagnosis.maintenance import MaintenanceKind
+from controlplane.holes.decision import OldAccess
+from controlplane.holes.granting import write_grants
 from controlplane.local.cluster import LocalCluster
 from controlplane.recovery.bolt_file import is_bolt_file
 
@@ -87,6 +90,7 @@ async def restore(
     encryption_provider_config: Path | None,
     with_settings: bool,
     allow_unreadable: bool,
+    old_access: OldAccess | None,
     namespace: str | None,
     objects: Sequence[str],
     dry_run: bool,
@@ -129,14 +133,17 @@ async def restore(
     choices = RestoreChoices(with_settings, allow_unreadable, encryption_provider_config)
     is_whole = not (namespace or objects or name or to_time) and to_revision is None
     if is_whole and (local := _local_cluster_for(settings_of(context), Path(source))):
-        await restore_local(local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run, choices=choices)
+        await restore_local(
+            local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run, choices=choices,
+            old_access=old_access,
+        )  # fmt: skip
         return
     chosen = Source(source, to_revision, to_time, key_file, cluster)
     async with snapshot_file(chosen, is_strict=True) as path:
         if namespace or objects:
             await _restore_part(
                 settings_of(context), path, chosen, namespace or "default", objects, dry_run=dry_run, yes=yes,
-                no_undo=no_undo, encryption_config=encryption_provider_config,
+                no_undo=no_undo, encryption_config=encryption_provider_config, old_access=old_access,
             )  # fmt: skip
         else:
             from controlplane.recovery.succession import location_at  # a slow import
@@ -148,7 +155,7 @@ async def restore(
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
             await _restore_all(
                 settings_of(context), path, chosen, seed, choices,
-                dry_run=dry_run, yes=yes, no_undo=no_undo, force=force,
+                dry_run=dry_run, yes=yes, no_undo=no_undo, force=force, old_access=old_access,
             )  # fmt: skip
 
 
@@ -163,6 +170,7 @@ async def _restore_all(
     yes: bool,
     no_undo: bool,
     force: bool,
+    old_access: OldAccess | None,
 ) -> None:
     if seed is not None:
         name, data_dir, initial_cluster, cluster_token = seed
@@ -172,6 +180,13 @@ async def _restore_all(
             from controlplane.recovery.restore import plan_of
 
             choices.check_readable(plan_of(path).state.keyspace)
+        if await decide_for_snapshot(
+            path, settings.pki(), old_access, is_local=False, encryption=choices.encryption_config
+        ):
+            raise ConfigError(
+                "--name starts no cluster, so it cannot run these commands. Give --old-access=end, and run them "
+                "yourself once the members serve"
+            )
         if dry_run:
             _check_seed(path, name, data_dir, initial_cluster, cluster_token)
         if may_proceed(f"write the data of member {name} to {data_dir}", dry_run=dry_run, yes=True):
@@ -180,15 +195,17 @@ async def _restore_all(
     endpoints = [] if _nothing_runs(settings) else await _serving(settings)
     if endpoints:
         await _restore_live(
-            settings, path, source, endpoints, choices, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force
-        )
+            settings, path, source, endpoints, choices, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force,
+            old_access=old_access,
+        )  # fmt: skip
         return
     folder = settings.folder or find_folder()
     if folder is None or not LocalCluster.exists(folder) or settings.endpoints:
         fail(_by_hand(source.words(), settings), EXIT_USAGE)
     await restore_local(
-        LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force, dry_run=dry_run, choices=choices
-    )
+        LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force, dry_run=dry_run, choices=choices,
+        old_access=old_access,
+    )  # fmt: skip
 
 
 def _local_cluster_for(settings: CliSettings, path: Path) -> LocalCluster | None:
@@ -259,7 +276,7 @@ def _by_hand(said: str, settings: CliSettings) -> str:
 
 async def _restore_live(
     settings: CliSettings, path: Path, source: Source, endpoints: list[str], choices: RestoreChoices,
-    *, dry_run: bool, yes: bool, no_undo: bool, force: bool,
+    *, dry_run: bool, yes: bool, no_undo: bool, force: bool, old_access: OldAccess | None,
 ) -> None:  # fmt: skip
     # These imports are slow, and other restores do not need them.
     from controlplane.cli.snapshot.way_back import state_saved
@@ -274,6 +291,13 @@ async def _restore_live(
         differences = await preview_live(plan, endpoints, credentials=credentials, force=force, choices=choices)
     except UnavailableError as error:
         raise UnavailableError(error.code, _without_majority(error.message, source.words(), settings)) from error
+    grants = await decide_for_snapshot(
+        path,
+        settings.pki(),
+        old_access,
+        is_local=settings.local_at(endpoints) is not None,
+        encryption=choices.encryption_config,
+    )
     await _wait_for_volumes(settings, force=force)
     action = (
         f"replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
@@ -295,11 +319,13 @@ async def _restore_live(
         ):
             switch = partial(_with_progress, settings, plan, endpoints, choices, force=force)
             restored = await replace_state(admin, lock, switch)
+            failed = await write_grants(admin.api, grants, err.print)
             for line in restored.settings:
                 if line not in differences:  # the installation has changed since the question
                     err.print(f"the restore {line}")
             _report(restored, taken, time.monotonic() - began)
     await _resume_backups(settings, choices.location)
+    fail_unless_granted(failed)
 
 
 async def _resume_backups(settings: CliSettings, location: BackupSettings | None) -> None:
@@ -429,6 +455,7 @@ async def _restore_part(
     yes: bool,
     no_undo: bool,
     encryption_config: Path | None,
+    old_access: OldAccess | None,
 ) -> None:
     """Restore objects through the ordinary API. If an object is refused, the others are still restored.
 
@@ -438,6 +465,7 @@ async def _restore_part(
     """
     # These imports are slow, and only this restore needs them.
     from controlplane.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
+    from controlplane.holes.saved_objects import settle_namespace
     from controlplane.recovery.objects.plan import plan_namespace, plan_objects
     from controlplane.recovery.objects.selection import in_namespace
     from controlplane.recovery.resources import contents_of
@@ -454,6 +482,9 @@ async def _restore_part(
         raise ConfigError(f"the snapshot has no {missing[0]}; give its namespace with --namespace")
     if not named and not in_namespace(contents, namespace):
         raise ConfigError(f"the snapshot has no namespace {namespace!r}")
+    if not named:
+        is_local = settings.local_at(settings.endpoints) is not None
+        settle_namespace(contents, namespace, old_access, err.print, is_local=is_local)
     async with settings.connected() as client:
         request = " ".join(["snapshot", source.words(), *sorted(map(str, named))])
         record = await begin_record(client, namespace, request, no_undo=no_undo or dry_run)
