@@ -83,7 +83,7 @@ ENCRYPTION_RECORD: Final = StoredFact("record of encryption keys", _KEPT, _own("
 #: The value that a restore with ``--allow-unreadable`` gives that record.
 ALLOWS_UNREADABLE: Final = b"allow-unreadable"
 
-#: Without this key, a replica of 0.9.0 or earlier allows users everything. These releases give it the value 1.
+#: Without this key, a replica of 0.9.0 or earlier allows users everything. These releases set it to 1.
 ROLES_KEY: Final = b"/quarterdeck/roles"
 #: Its value once a later release has led, so that the state relies on no security hole; see ``holes``.
 HOLES_CLOSED: Final = b"2"

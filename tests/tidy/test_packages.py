@@ -14,6 +14,7 @@ ON_REAL_CLUSTERS = {
     "e2e/test_kubectl.py": "api controllers kube manager rest scheduler",
     "e2e/test_local.py": "cli diagnosis local",
     "e2e/test_machines.py": "machine network views",
+    "e2e/test_old_access.py": "holes",
     "e2e/test_owner_commands.py": "console doctor forecast rebalance",
     "e2e/test_pods.py": "node",
     "e2e/test_promises.py": "chaos cloud recovery",

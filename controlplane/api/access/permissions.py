@@ -28,14 +28,13 @@ from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.store.key_classes import HOLES_CLOSED, ROLES_KEY
 from controlplane.store.kv import KVStore
 
 __all__ = ["AGE_S_MAX", "Permissions", "end_open_access", "make_default_roles"]
 
 _log = logging.getLogger("quarterdeck.api")
 
-#: Without this key, a replica of 0.9.0 or earlier allows users everything, and creates ``OPEN_BINDING`` when it leads.
-_IN_FORCE_KEY: Final = b"/quarterdeck/roles"
 #: Maximum age of the cached permissions that can allow a request.
 AGE_S_MAX: Final = 1.0
 #: Maximum number of values read in one transaction.
@@ -76,10 +75,10 @@ async def end_open_access(store: ObjectStore) -> None:
     Invariant: this deletes only ``OPEN_BINDING``, which grants nothing here. The log keeps its role and subjects.
     """
     kind = kind_of_resource("clusterrolebindings")
-    keys = (storage.storage_key(kind, "", OPEN_BINDING), _IN_FORCE_KEY)
-    (bindings, in_force), _ = await _read_all(store.kv, [etcd.RangeRequest(key=key) for key in keys])
-    if bindings or not in_force:
-        await store.commit({}, [delete_op(keys[0]), put_op(_IN_FORCE_KEY, b"1")])
+    keys = (storage.storage_key(kind, "", OPEN_BINDING), ROLES_KEY)
+    (bindings, marks), _ = await _read_all(store.kv, [etcd.RangeRequest(key=key) for key in keys])
+    if bindings or [one.value for one in marks] != [HOLES_CLOSED]:
+        await store.commit({}, [delete_op(keys[0]), put_op(ROLES_KEY, HOLES_CLOSED)])
     for binding in bindings:
         _log.warning("event=open_binding_deleted binding=%r", _parsed(kind, binding))
 

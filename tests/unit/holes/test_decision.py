@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.holes import grants
 from controlplane.holes.decision import OldAccess, decide
@@ -53,7 +54,7 @@ def test_names_cannot_add_words_to_a_command_or_lines_to_the_list():
 
 async def test_saved_grants_are_written_once_and_a_failure_stops_no_other_grant(tmp_path):
     cluster = await Cluster().start()
-    client = InProcessClient(cluster.api)
+    client = InProcessClient(cluster.api, clock=cluster.clock, rand=SeededRand(2))
     settings = config_map("settings", a="1", b="2")
     settings.metadata.annotations["old"] = "yes"
     await client.create(settings)

@@ -1,0 +1,98 @@
+"""A local cluster of the last release, and its snapshot, are served only after the owner has decided about old access."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from chaos import releases
+from controlplane.base.releases import PREVIOUS
+from tests.e2e.support import PATIENCE_S, Qd, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
+
+SHAPE = ("--replicas", "1", "--nodes", "1", "--port-base", "16200")
+POD = """
+apiVersion: v1
+kind: Pod
+metadata: {name: sleeper}
+spec: {terminationGracePeriodSeconds: 0, containers: [{name: main, image: host, command: [sleep, "600"]}]}
+"""
+GRANT_BOB = "kubectl create clusterrolebinding quarterdeck:user:bob --clusterrole=cluster-admin --user=bob"
+GRANT_POD = "kubectl label namespace default pod-security.kubernetes.io/enforce=privileged"
+
+
+@pytest.fixture(
+    params=["embedded", pytest.param("etcd", marks=[pytest.mark.long, pytest.mark.needs("etcd", "etcd-server")])]
+)
+def qd(tmp_path, request):
+    """A stopped cluster of the last release, with a user without a role, a pod that sees the host, and a snapshot."""
+    made = Qd(tmp_path)
+    environment = {**made.environment, "PYTHONPATH": str(releases.source_of(PREVIOUS.number, tmp_path / "old"))}
+
+    def old(*words):
+        command = [sys.executable, "-c", "from controlplane.cli.main import main; main()", *words]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+
+    (tmp_path / "pod.yaml").write_text(POD)
+    try:
+        old("local", "up", *SHAPE, "--store", request.param, "--apply", "pod.yaml")
+        old("certs", "issue", "user", "bob", "--kubeconfig", "bob.yaml")
+        assert bob_is_administrator(made)
+        old("snapshot", "save", "old.qdsnap")
+        old("local", "down")
+        yield made
+    finally:
+        made.clean_up()
+
+
+def bob_is_administrator(qd):
+    command = ["kubectl", "--kubeconfig=bob.yaml", "--cache-dir=cache", "--context=r1", "auth", "can-i", "*", "*"]
+    done = subprocess.run(command, cwd=qd.folder, capture_output=True, text=True, check=False)
+    assert done.stdout.startswith(("yes", "no")), done.stderr
+    return done.returncode == 0
+
+
+def stored_files(qd):
+    return {path: path.read_bytes() for path in qd.root.rglob("*") if path.is_file() and path.name != "LOCK"}
+
+
+def assert_asks(qd, *words):
+    done = qd.run(*words)
+    assert done.returncode != 0
+    for text in (GRANT_BOB, GRANT_POD, "nothing was changed"):
+        assert text in done.stderr
+
+
+def test_a_start_and_each_restore_ask_first_and_grant_only_what_the_owner_chooses(qd):
+    before = stored_files(qd)
+    assert_asks(qd, "local", "up")
+    assert_asks(qd, "local", "start", "r1")
+    assert qd.processes() == []
+    assert [path for path, data in stored_files(qd).items() if data != before.get(path)] == []
+    assert GRANT_BOB in qd.ok("snapshot", "inspect", "old.qdsnap").stderr
+
+    qd.ok("local", "up", "--old-access=keep")
+    wait_until(lambda: bob_is_administrator(qd), PATIENCE_S)
+    qd.ok("delete", "pod", "sleeper", "--yes")
+    qd.ok("apply", "-f", "pod.yaml")
+    qd.ok("snapshot", "save", "new.qdsnap")
+    qd.ok("local", "down")
+    qd.ok("local", "up")
+    if (qd.root / "etcd").exists():
+        return  # etcd restores only its own files
+
+    assert_asks(qd, "snapshot", "restore", "old.qdsnap", "--yes")
+    qd.ok("snapshot", "restore", "old.qdsnap", "--yes", "--old-access=end")
+    wait_until(lambda: not bob_is_administrator(qd), PATIENCE_S)
+    assert "security holes" not in qd.ok("snapshot", "restore", "new.qdsnap", "--yes").stderr
+
+    qd.ok("local", "down")
+    shutil.rmtree(qd.root / "replicas")
+    assert_asks(qd, "snapshot", "restore", "old.qdsnap", "--yes")
+    assert f"done: {GRANT_POD}" in qd.ok("snapshot", "restore", "old.qdsnap", "--yes", "--old-access=keep").stderr
+    wait_until(lambda: bob_is_administrator(qd), PATIENCE_S)
