@@ -91,6 +91,7 @@ class Cluster:
     def found(self, *words: str) -> None:
         self.machines.type("m1", "server", *words)
         self.machines.wait_said("m1", " --node")
+        self.machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
 
     def join(self, name: str, *words: str) -> None:
         said = self.machines.qd("m1", "token", "create", "--node" if "--node" in words else "--replica")

@@ -85,6 +85,7 @@ def wait_ready(machines: Machines, name: str, nodes: set[str]) -> None:
 def start_client(machines: Machines, node: str) -> None:
     """Run the client pod on this node or on m4."""
     (machines.folder / "client.yaml").write_text(_CLIENT.replace("NODE", node))
+    run(machines, "m1", "qd apply -f examples/privileged/default.yaml")
     run(machines, "m1", "qd apply -f client.yaml")
     wait_client_served(machines, "m1")
 

@@ -25,7 +25,7 @@ data: {greeting: ahoy}
 ---
 apiVersion: v1
 kind: Namespace
-metadata: {name: shop}
+metadata: {name: shop, labels: {pod-security.kubernetes.io/enforce: privileged}}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

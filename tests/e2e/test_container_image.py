@@ -112,7 +112,7 @@ def test_one_replica_with_its_node_needs_no_privileges_and_keeps_its_state_in_th
 ) -> None:
     containers.start("r1")  # the image's own command
     containers.wait_said("r1", "runs: a replica and a node")
-    containers.execute("r1", "qd", "apply", "-f", "examples/web.yaml")
+    containers.execute("r1", "qd", "apply", "-f", "examples/privileged/default.yaml", "-f", "examples/web.yaml")
     containers.execute("r1", "qd", "rollout", "status", "deployment/web", "--timeout", "200s")
     assert containers.stop("r1") == 0
     containers.start("r1")
@@ -127,6 +127,7 @@ def test_a_node_of_the_image_backs_up_and_restores_a_volume(containers: Containe
     containers.start("r1", "server", privileged=True)
     containers.wait_said("r1", "runs: a replica and a node")
     (tmp_path / "r1/application.yaml").write_text(APPLICATION)
+    containers.execute("r1", "qd", "apply", "-f", "examples/privileged/default.yaml")
     containers.execute("r1", "qd", "apply", "-f", "/var/lib/quarterdeck/application.yaml")
     wait_until(lambda: starts() == ["started\n"], PATIENCE_S)
     for words in ("enable /var/lib/quarterdeck/place", "now", "restore -n default --claim data --yes"):
@@ -145,7 +146,7 @@ def test_three_replicas_and_an_agent_serve_on_when_a_replica_is_killed(container
     containers.start("n1", *as_node, privileged=True)
     containers.wait_said("n1", "runs: a node")
     containers.stop("r1", "SIGKILL")
-    containers.execute("r2", "qd", "apply", "-f", "examples/web.yaml")
+    containers.execute("r2", "qd", "apply", "-f", "examples/privileged/default.yaml", "-f", "examples/web.yaml")
     containers.execute("r3", "qd", "rollout", "status", "deployment/web", "--timeout", "200s")
     address = containers.execute("r3", "qd", "get", "service", "web").splitlines()[1].split()[2]
     get = f"import urllib.request as r; print(r.urlopen('http://{address}:8080', timeout=60).read().decode())"

@@ -109,6 +109,7 @@ def test_the_commands_for_a_stolen_machine_end_its_access_while_the_application_
     machines.type_line("m4", start_replicas(machines))
     wait_ready(machines, "m1", {"m1", "m2", "m3", "m4"})
     (machines.folder / "web.yaml").write_text(_WEB)
+    run(machines, "m1", "qd apply -f examples/privileged/default.yaml")
     run(machines, "m1", "qd apply -f web.yaml")
     start_client(machines, "m4")
     survivors = ("m1", "m2", "m4")

@@ -65,6 +65,7 @@ def ready_nodes(machines: Machines, name: str) -> set[str]:
 
 def run_client_pod(machines: Machines, node: str) -> None:
     (machines.folder / "pod.yaml").write_text(_POD.replace("NODE", node))
+    machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
     machines.qd("m1", "apply", "-f", "pod.yaml")
     logs = (*machines.command("m1"), "logs", node)
     wait_until(lambda: "at 10.43.0.1" in machines.ask("m1", *logs).stdout, PATIENCE_S)

@@ -62,6 +62,7 @@ def start_database_on_m3(machines: Machines) -> None:
     (machines.folder / "db.yaml").write_text(_DATABASE)
     for name in ("m1", "m2"):
         run(machines, "m1", f"qd cordon {name}")
+    run(machines, "m1", "qd apply -f examples/privileged/default.yaml")
     run(machines, "m1", "qd apply -f db.yaml")
     wait_until(lambda: database_starts(machines) == ["m3"], PATIENCE_S)
     run(machines, "m1", "qd uncordon m1")

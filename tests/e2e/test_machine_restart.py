@@ -29,6 +29,7 @@ def test_pods_outlive_a_slow_restart_of_the_leaders_machine_and_refused_settings
         for name in NAMES[1:]:
             machines.join(name, "m1")
         wait_until(lambda: machines.qd("m1", "get", "nodes").count(" Ready") == len(NAMES), PATIENCE_S)
+        machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
         machines.qd("m1", "apply", "-f", str(WEB))
         machines.qd("m1", "rollout", "status", "deployment/web")
         before, leader = pods(), json.loads(machines.qd("m1", "status", "-o", "json"))["leader"]

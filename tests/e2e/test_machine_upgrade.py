@@ -53,6 +53,7 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
     admin = pki_of(machines.folder / "m1").admin
     (machines.folder / "pods.yaml").write_text(_PODS)
     files = ("--ca", str(admin.ca), "--cert", str(admin.cert), "--key", str(admin.key))
+    assert qd("--endpoints", endpoint, *files, "apply", "-f", "examples/privileged/default.yaml").exit_code == 0
     applied = qd("--endpoints", endpoint, *files, "apply", "-f", str(machines.folder / "pods.yaml"))
     assert applied.exit_code == 0, applied.output
     wait_until(lambda: len(container_pids(machines, "m1")) == 2, PATIENCE_S)

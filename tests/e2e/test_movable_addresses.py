@@ -42,7 +42,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 def apply(machines: Machines, *objects: dict[str, object]) -> None:
     (machines.folder / "objects.yaml").write_text("\n---\n".join(map(json.dumps, objects)))
-    machines.qd("m1", "apply", "-f", "objects.yaml")
+    machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml", "-f", "objects.yaml")
 
 
 def pod(app: str, node: str) -> dict[str, object]:

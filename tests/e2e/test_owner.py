@@ -43,6 +43,7 @@ def starts_on(machines, name):
 
 def start_writer(machines, name):
     (machines.folder / "writer.yaml").write_text(_WRITER.replace("NODE", name))
+    run(machines, "m1", "qd apply -f examples/privileged/default.yaml")
     run(machines, "m1", "qd apply -f writer.yaml")
     wait_until(lambda: starts_on(machines, name) == 1, PATIENCE_S)
 
