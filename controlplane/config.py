@@ -173,7 +173,6 @@ class ReplicaConfig:
     pod_autoscaler: AutoscalerSettings = AutoscalerSettings()  # noqa: RUF009 - it is frozen
     disk_reserve_bytes: int = 0
     store_lease_s: int = LEASE_TTL_S
-    private_metrics: bool = False
     insecure_without_tls: bool = False
     shutdown_grace_ms: int = 0
     local_folder: Path | None = None

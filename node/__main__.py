@@ -24,6 +24,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.failure_timings import PULSE_DEAD_S
 from controlplane.base.options import parse_seconds
+from controlplane.base.plaintext import check_loopback, insecure_option
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
@@ -167,7 +168,8 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--discover/--no-discover", default=True, show_default=True, help="Also use replicas that the --endpoints report."
 )
-@click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
+# Until its upgrade, a running `qd server` of 0.9.0 restarts the installed agent with this flag.
+@click.option("--private-metrics", is_flag=True, hidden=True, expose_value=False)
 @click.option("--format-blank-devices", is_flag=True, help="Format the block device of a local volume if it is blank.")
 @click.option("--strict-pods", is_flag=True, help="Enforce a kubelet's rules for sysctls, limits and token files.")
 @click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
@@ -250,6 +252,7 @@ async def _serve(config: AgentConfig) -> None:
 @click.option("--tls-ca", type=click.Path(path_type=Path), help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="This node's certificate.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
+@insecure_option
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
 def main(
     name: str,
@@ -282,7 +285,6 @@ def main(
     dns_address: str,
     discover: bool,
     start_alone: bool,
-    private_metrics: bool,
     format_blank_devices: bool,
     strict_pods: bool,
     allowed_unsafe_sysctls: str,
@@ -299,6 +301,7 @@ def main(
     tls_ca: Path | None,
     tls_cert: Path | None,
     tls_key: Path | None,
+    insecure_without_tls: bool,
     log_level: str,
 ) -> None:
     """Run a node agent: it joins the control plane at ENDPOINTS and runs the pods bound to it.
@@ -339,7 +342,6 @@ def main(
             dns_address=dns_address,
             discover=discover,
             start_alone=start_alone,
-            private_metrics=private_metrics,
             strict_pods=strict_pods,
             format_blank_devices=format_blank_devices,
             allowed_sysctls=tuple(allowed_unsafe_sysctls.replace(",", " ").split()),
@@ -359,6 +361,8 @@ def main(
             tls=TlsFiles.of(tls_ca, tls_cert, tls_key),
         )
         config.validate()
+        if config.tls is None and not insecure_without_tls:
+            check_loopback([config.listen, config.metrics_listen, config.api_listen, *config.endpoints])
     except ConfigError as error:
         click.echo(f"Error: {error}", err=True)
         sys.exit(2)

@@ -284,7 +284,6 @@ class Agent:
             more_metrics=self._more_metrics,
             routes=[*self._usage_paths.metrics_routes(), *routes],
             tls=self._tls.server("http/1.1") if self._tls is not None else None,
-            private_metrics=self._config.private_metrics,
         )
 
     async def _more_metrics(self) -> bytes:

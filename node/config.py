@@ -139,7 +139,6 @@ class AgentConfig:
     own_signals: frozenset[str] = frozenset()
     provider_id: str = ""
     start_alone: bool = True
-    private_metrics: bool = False
     kubelet_port: int | None = None
     reset_after_s: float = PULSE_DEAD_S
     strict_pods: bool = False

@@ -25,6 +25,7 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import parse_seconds
+from controlplane.base.plaintext import check_loopback, insecure_option
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
@@ -79,6 +80,7 @@ def _report(service: Service, reason: str, message: str) -> None:
 @click.option("--tls-ca", type=click.Path(path_type=Path), help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of a node.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
+@insecure_option
 @click.option(
     "--api-listen", default="", metavar="HOST:PORT", help="Also serve the Service of the API at this address."
 )
@@ -105,13 +107,18 @@ def main(
     node: str = "",
     address: str = "",
     drain_s: float = DRAIN_S,
+    insecure_without_tls: bool = False,
 ) -> None:
     """Serve the Service addresses of the cluster at ENDPOINTS on this machine, which is no node of it."""
     setup_logging(log_level)
     raise_open_files_limit()
     place = ProxyLocation(address, node, api=api_listen)
     try:
-        asyncio.run(_serve(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), place, drain_s))
+        replicas = parse_endpoints(endpoints)
+        files = TlsFiles.of(tls_ca, tls_cert, tls_key)
+        if files is None and not insecure_without_tls:
+            check_loopback([api_listen, *replicas])
+        asyncio.run(_serve(replicas, files, place, drain_s))
     except ConfigError as error:
         click.echo(f"Error: {error}", err=True)
         sys.exit(2)

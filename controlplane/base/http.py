@@ -139,7 +139,6 @@ class ObservabilityServer:
         wrap_version: Callable[[Iterable[web.RouteDef]], Iterable[web.RouteDef]] = tuple,
         tls: ssl.SSLContext | None = None,
         outcomes: Sequence[CheckOutcomes] = (KUBERNETES,),
-        private_metrics: bool = False,
         sends_away: Callable[[], bool] = lambda: False,
     ) -> None:
         self._sends_away = sends_away

@@ -44,6 +44,7 @@ from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.base.log_files import LOG_FILE_VARIABLE
 from controlplane.base.options import split_address
+from controlplane.base.plaintext import INSECURE_VARIABLE
 from controlplane.base.private_files import write_private_text
 from controlplane.base.signals import STOP_S
 from controlplane.local import etcd, hints, native, pods, ports, programs
@@ -394,6 +395,8 @@ class LocalCluster:
             environment["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
         else:
             environment["QUARTERDECK_FAULT_SOCKET"] = str(self.fault_socket(name).resolve())
+        if not self.spec.tls:
+            environment[INSECURE_VARIABLE] = "1"
         return environment | dict(self.clocks.environment(name))
 
     def _cloud_config(self) -> Path:

@@ -717,7 +717,6 @@ class App:
             warnings=self.backend.warnings if isinstance(self.backend, EmbeddedBackend) else {},
             outcomes=(KUBERNETES, etcd_metrics.HEALTH),
             tls=tls,
-            private_metrics=self._config.private_metrics,
             sends_away=self._sends_away,
         )
         listening, self._http_socket = self._http_socket, None
