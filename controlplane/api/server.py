@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 
 from controlplane.api import lifecycle
 from controlplane.api.access.gate import Access, attributes_of
+from controlplane.api.access.ingress_secrets import certificate_in
 from controlplane.api.access.permissions import end_open_access, make_default_roles
 from controlplane.api.access.settings import AccessSettings
 from controlplane.api.access.tokens import ServiceAccountTokens
@@ -194,7 +195,8 @@ class ApiServer:
     # -- reads ----------------------------------------------------------------------------------------------------
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:
-        return _object(await self.stored(request))
+        found = _object(await self.stored(request))
+        return certificate_in(found) if request.for_ingress else found
 
     async def stored(self, request: api_pb2.GetRequest) -> Stored:
         """The object of :meth:`get`, in its stored form."""

@@ -77,7 +77,6 @@ class IngressRestriction:
     """The annotations with which an Ingress or its backend restricts access. Its requests are refused."""
 
     annotations: tuple[str, ...]
-    is_refused: bool = True
 
     @property
     def admits_everybody(self) -> bool:

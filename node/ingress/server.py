@@ -157,7 +157,7 @@ class IngressServer:
         self, request: web.BaseRequest, route: IngressRoute, counted: CountedRequest
     ) -> web.StreamResponse:
         policy = self._policies.of(route.ingress)
-        if policy.restriction is not None and policy.restriction.is_refused:
+        if policy.restriction is not None:
             raise web.HTTPForbidden(text="this server cannot enforce the access rules of the Ingress\n")
         headers = headers_for_backend(request, policy.trusted_proxies)
         if not is_https(headers) and (location := self._https_location(request, policy)):

@@ -24,7 +24,7 @@ from controlplane.api.admission.claims import (
 )
 from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
-from controlplane.api.admission.ingress_classes import IngressClasses, refuse_restricted_by_default
+from controlplane.api.admission.ingress_classes import IngressClasses
 from controlplane.api.admission.namespace_lifecycle import require_open_namespace
 from controlplane.api.admission.pod_account import PodAccounts
 from controlplane.api.admission.pod_security import PodSecurity
@@ -144,7 +144,6 @@ class AdmissionChain:
             Step("", mutate={"CREATE,UPDATE secrets": lambda write: tokens.complete(write.new, write.old)}),
             Step(
                 "",
-                mutate={"CREATE,UPDATE ingressclasses.networking.k8s.io": refuse_restricted_by_default},
                 validate={"CREATE,UPDATE ingresses.networking.k8s.io": self.ingress_classes.warn_of_restriction},
             ),
             Step("", validate=dict.fromkeys(device_access.WRITES, partial(device_access.check_admin_access, store))),

@@ -16,7 +16,7 @@ from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS, bu
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
-__all__ = ["IngressClasses", "refuse_restricted_by_default"]
+__all__ = ["IngressClasses"]
 
 #: This key exists once the class ``quarterdeck`` was created.
 _MADE_KEY: Final = b"/quarterdeck/ingress-class"
@@ -63,7 +63,3 @@ class IngressClasses:
         classes = (await list_page(self._store.kv, self._classes, "", serializable=True)).objects()
         if class_of(write.new) in built_in_classes(classes):
             write.request.warnings.warn([str(restriction)])
-
-
-async def refuse_restricted_by_default(write: Write) -> None:
-    """Do nothing: every built-in class refuses the Ingresses that it cannot protect."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.access.ingress_secrets import why_not_for_ingress
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
 from tests.unit.api.support import Cluster, node
@@ -40,3 +41,14 @@ async def test_a_node_may_read_only_the_secrets_that_its_ingresses_need(
 ) -> None:
     request = {"resource": "secrets", "namespace": "default", "name": "tls", "for_ingress": "shop", **changed}
     assert await why_not_for_ingress(reader, GetRequest(**request), (await cluster_with_ingresses()).api) == why
+
+
+@pytest.mark.parametrize(("stored", "given"), [("tls.crt tls.key password", "tls.crt tls.key"), ("tls.key token", "")])
+async def test_a_node_gets_only_the_certificate_and_its_key_of_a_secret(stored: str, given: str) -> None:
+    cluster = await Cluster().start()
+    meta = {"name": "tls", "namespace": "default", "annotations": {"copy": "made-up"}}
+    data = dict.fromkeys(stored.split(), "made-up")
+    await cluster.apply({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": data})
+    found = await cluster.api.get(GetRequest(resource="secrets", namespace="default", name="tls", for_ingress="shop"))
+    assert sorted(fields_of(found.unstructured)["data"]) == given.split()
+    assert not found.unstructured.metadata.annotations
