@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from controlplane.base.identity import Identity
 from controlplane.holes.old_cluster import OldCluster
+from controlplane.holes.outside_access import find_open_ingresses, find_open_load_balancers
 from controlplane.holes.reliance import Reliance
 from controlplane.holes.users import find_users_without_roles
 from controlplane.recovery.resources import Contents, contents_of
@@ -17,7 +18,11 @@ from controlplane.store.key_classes import HOLES_CLOSED, ROLES_KEY
 
 __all__ = ["FINDERS", "review_namespace", "review_snapshot"]
 
-FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (find_users_without_roles,)
+FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (
+    find_users_without_roles,
+    find_open_ingresses,
+    find_open_load_balancers,
+)
 #: No finder reads these objects, of which a cluster can have very many.
 _SKIPPED: Final = (b"/registry/events/", b"/registry/leases/", b"/registry/configmaps/")
 
