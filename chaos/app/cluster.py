@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,8 @@ __all__ = ["FOLDER", "ClusterSize", "is_left", "node_names", "own_folder", "remo
 #: The name of the cluster's folder, inside that of the local cluster.
 FOLDER: Final = "app"
 _KEPT: Final = ("chaos", "lock")
+#: Only this run uses the cluster, so only the labels in the application's own manifests restrict its pods.
+_ONLY_LABELS: Final = "--disable-admission-plugins=DefaultPodSecurity"
 #: The port bases from which a local cluster takes a free one. Each has its own addresses for pods and Services.
 _PORT_BASES: Final = range(20_024, 32_000, 250)
 
@@ -112,7 +114,9 @@ async def temporary_cluster(
             say(f"setting up {nodes.count} machines")
             await run_in_thread(machines.build, disks_in_memory=not has_images)
             flags = [*nodes.flags, f"--images={root / 'images'}"]
-            await start_machines(machines, say, *(f"--node-arg={flag}" for flag in flags))
+            await start_machines(
+                machines, say, f"--replica-arg={_ONLY_LABELS}", *(f"--node-arg={one}" for one in flags)
+            )
             await run_in_thread(confine_machines, machines.machines)
             yield machines
     finally:
@@ -129,6 +133,7 @@ def _start_local(root: Path, nodes: ClusterSize) -> LocalCluster:
     for port_base in (*_PORT_BASES[first:], *_PORT_BASES[:first]):
         # One replica is enough, because the faults of a local cluster hit only nodes.
         spec = plan(replicas=1, nodes=nodes.count, port_base=port_base, tls=True, archive=ARCHIVE)
+        spec = replace(spec, extra_replica_args=(_ONLY_LABELS,))
         try:
             LocalCluster(root, spec).check_ports()
         except ConfigError:  # another cluster uses these ports

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from chaos.cluster.undo import FaultError
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
+from controlplane.base.sharing import OWNER_ONLY_LABEL
 from controlplane.local.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 
@@ -83,7 +84,9 @@ async def create_namespace(client: KubeClient, name: str, accounts: Sequence[str
     await remove(client, name)
     await client.create("/api/v1/namespaces", [{"metadata": _metadata(name, name)}])
     inside = f"/namespaces/{name}"
-    await client.create(f"/api/v1{inside}/serviceaccounts", ({"metadata": _metadata(one, name)} for one in accounts))
+    own = {OWNER_ONLY_LABEL: "true"}  # their tokens do not make a local cluster a shared one
+    manifests = ({"metadata": _metadata(one, name, **own)} for one in accounts)
+    await client.create(f"/api/v1{inside}/serviceaccounts", manifests)
     subjects = [{"kind": "ServiceAccount", "namespace": name, "name": account} for account in accounts]
     for path, role in ((f"{_RBAC}{inside}/rolebindings", "edit"), (f"{_RBAC}/clusterrolebindings", "view")):
         reference = {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role}

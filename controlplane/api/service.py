@@ -203,7 +203,9 @@ class ResourceService:
             else:
                 request.begin_step("read")
                 answer = await call.run(message)
-                if isinstance(answer, Page):
+                if isinstance(message, api_pb2.CreateTokenRequest):
+                    await self._api.chain.newcomers.notice_token(request, message.namespace, message.service_account)
+                elif isinstance(answer, Page):
                     # An HTTP client's get or watch lists one object only to learn the newest revision.
                     if answer.unreadable and request.operation.verb not in ("get", "watch"):
                         answer.check(may_omit=_is_agent(request))
@@ -323,6 +325,7 @@ class ResourceService:
                 raise bad_request("the first message must be a start message that names the pod")
             await self._ask_webhooks(subresource, start, request)
             place = await self._api.running.find(start.namespace, start.pod, getattr(start, "container", None))
+            await self._api.chain.pod_security.admit_connection(request, place.pod)
             if place.container:
                 start.container = place.container
             where = f"{start.namespace}/{start.pod}"

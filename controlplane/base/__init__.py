@@ -12,6 +12,7 @@ the times of all failure detectors.
   ``http_forwarding``, ``peer_watch``.
 - Metrics: ``exposition``, ``plain_metrics``.
 - Certificates: ``pki``, ``identity``, ``revocations``, ``key_loading``; two machines with one name: ``duplicates``.
+- Whether a local cluster has other users than its owner: ``sharing``.
 - The cluster of an agent's state directory: ``lineage``; a kubelet beside the agent: ``kubelet_files``.
 - Data: ``encoding``, ``compression``, ``text``, ``times``, ``markup``, ``regex``, ``yaml_limits``,
   ``byte_limited_cache``.

@@ -51,8 +51,8 @@ _DOUBTFUL: Final = (
     "etcd-servers-overrides", "feature-gates", "proxy-client-*", "requestheader-*", "runtime-config-emulation-*",
     "service-account-jwks-uri", "service-account-max-token-expiration",
 )  # fmt: skip
-#: Plugins that kube-apiserver runs only if they are enabled, but every cluster of ours does.
-_OFF_BY_DEFAULT: Final = frozenset({"NodeRestriction"})
+#: Plugins that every cluster of ours runs, but kube-apiserver lacks or runs only if they are enabled.
+_OFF_BY_DEFAULT: Final = frozenset({"NodeRestriction", "DefaultPodSecurity"})
 #: Plugins that refuse nothing that NamespaceLifecycle would accept.
 _WITHOUT_EFFECT: Final = frozenset({"AlwaysAdmit", "NamespaceExists"})
 _TOKEN_FILE_BYTES_MAX: Final = MIB

@@ -8,14 +8,15 @@ from controlplane.base.errors import ConfigError
 
 __all__ = ["PLUGINS", "parse_plugins"]
 
-#: The plugins of Kubernetes that run here, in their order. ``api.admission.chain`` implements them.
+#: The plugins that run here, in their order. ``api.admission.chain`` implements them. Only DefaultPodSecurity is not
+#: one of Kubernetes.
 PLUGINS: Final = (
     "NamespaceLifecycle", "LimitRanger", "ServiceAccount", "NodeRestriction", "TaintNodesByCondition", "PodSecurity",
     "Priority", "DefaultTolerationSeconds", "DefaultStorageClass", "StorageObjectInUseProtection",
     "PersistentVolumeClaimResize", "RuntimeClass", "CertificateApproval", "CertificateSigning",
     "ClusterTrustBundleAttest", "CertificateSubjectRestriction", "DefaultIngressClass", "PodResizeValidator",
     "MutatingAdmissionPolicy", "MutatingAdmissionWebhook", "ValidatingAdmissionPolicy", "ValidatingAdmissionWebhook",
-    "ResourceQuota",
+    "DefaultPodSecurity", "ResourceQuota",
 )  # fmt: skip
 #: Kubernetes' other plugins. They never run here, so a request to disable them is already met.
 _ABSENT: Final = (

@@ -7,6 +7,7 @@ Layout of the folder::
       cloud.yaml                configuration of the local cloud provider (docs/operating/cloud.md)
       registries.yaml           mirrors, credentials and certificates of image registries, if a user has written it
       strict-pods               if this file exists, agents start with --strict-pods; new clusters have it
+      shared                    exists once somebody else has got access, and says how (base/sharing.py)
       run/NAME.json             pid records (processes.py)
       logs/NAME.log             output of each process
       replicas/NAME/            a replica's data: log and snapshots
@@ -391,6 +392,7 @@ class LocalCluster:
             environment[failpoints.FILE_VARIABLE] = str(self._failpoints(name).resolve())
             # These are variables and not flags, because an older release in a replica's place ignores unknown
             # variables.
+            environment["QUARTERDECK_LOCAL_FOLDER"] = str(self.root.resolve())
             environment["QUARTERDECK_CLOUD_PROVIDER"] = "local"
             environment["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
         else:

@@ -177,6 +177,8 @@ async def _token(question: _Question, review: authentication.TokenRequest) -> No
         faults.invalid("spec.attestations", "(set)", "attestations are not supported; remove the field")
         raise invalid(target.kind, "", faults)
     token, expires_s = await access.tokens.issue(target.namespace, target.name, to_json(spec))
+    if access.tokens.before_handing_out is not None:
+        await access.tokens.before_handing_out(question.request, target.namespace, target.name)
     meta.creationTimestamp.seconds = expires_s - spec.expirationSeconds
     review.status.token, review.status.expirationTimestamp.seconds = token, expires_s
     expires, caller = time_text(expires_s), question.caller.name

@@ -135,6 +135,7 @@ class LeaderWork:
         creates the missing objects."""
         try:
             await self._api.bootstrap(defaults=self._stand_in is None)
+            await self._api.chain.newcomers.notice_stored()
             if self._stand_in is not None:
                 await self._stand_in.create_first_objects()
         except StatusError as error:

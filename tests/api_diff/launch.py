@@ -145,7 +145,8 @@ def own_servers(
                 sys.executable, "-m", "controlplane", "--name=r1", f"--data-dir={folder / 'r1'}",
                 f"--initial-cluster=r1=127.0.0.1:{peer}@127.0.0.1:{ours}@127.0.0.1:{metrics}",
                 f"--tls-ca={member.ca}", f"--tls-cert={member.cert}", f"--tls-key={member.key}", "--accept-tokens",
-                f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler", *(ours_too or ()),
+                f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler",
+                "--disable-admission-plugins=DefaultPodSecurity", *(ours_too or ()),
             ),
         }  # fmt: skip
         if apiserver is None:

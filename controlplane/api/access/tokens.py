@@ -10,12 +10,13 @@ from __future__ import annotations
 import base64
 import hmac
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys, base64url
 from controlplane.api.registry import kind_of_resource
+from controlplane.api.request import Request
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
@@ -58,6 +59,8 @@ class ServiceAccountTokens:
         self._store = store
         self._clock = clock
         self._rand = rand
+        #: Gets a client's request with the namespace and the name of the account. Raises ApiError to refuse the token.
+        self.before_handing_out: Callable[[Request, str, str], Awaitable[None]] | None = None
         self.keys = SigningKeys(store, rand)
         self._accounts, self._secrets = kind_of_resource("serviceaccounts"), kind_of_resource("secrets")
         #: The kinds of the objects that a token can be bound to, by the names of their claims.

@@ -26,6 +26,7 @@ from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_
 from controlplane.api.admission.earlier_rules import EarlierRules
 from controlplane.api.admission.ingress_classes import IngressClasses
 from controlplane.api.admission.namespace_lifecycle import require_open_namespace
+from controlplane.api.admission.newcomers import GRANTING, Newcomers
 from controlplane.api.admission.pod_account import PodAccounts
 from controlplane.api.admission.pod_security import PodSecurity
 from controlplane.api.admission.priorities import PodPriorities
@@ -49,6 +50,8 @@ _CERTIFICATES: Final = "certificates.k8s.io"
 _CHARGED_UPDATES: Final = frozenset(
     {("pods", ""), ("pods", "resize"), ("services", ""), (_CLAIMS, ""), (_CLAIMS, "status")}
 )
+#: The writes that can give somebody access.
+_GRANTS: Final = (*(f"CREATE,UPDATE {kind.qualified}" for kind in GRANTING), f"UPDATE {SIGNING_REQUESTS}/*")
 
 _CACHED_MAX: Final = 2_000
 
@@ -71,6 +74,11 @@ class AdmissionChain:
         self.limits = NamespaceLimits(store, kinds.of_resource("limitranges"), kinds.of_resource("resourcequotas"))
         self.priorities = PodPriorities(store, kinds.of_resource("priorityclasses"), self.earlier_rules)
         self.ingress_classes = IngressClasses(store, kinds.of_resource("ingressclasses"))
+        # Without certificates, every caller is an administrator and could set the label.
+        has_default = access.certificates and {"PodSecurity", "DefaultPodSecurity"}.isdisjoint(disabled)
+        self.newcomers = Newcomers(store, access, local_folder if has_default else None)
+        access.tokens.before_handing_out = self.newcomers.notice_token
+        self.pod_security = PodSecurity(store, access, self.newcomers if has_default else None)
         self.steps = tuple(step for step in self._all_steps(clock, rand) if step.plugin not in disabled)
         self._has_quotas = "ResourceQuota" not in disabled
         #: (operation, resource, subresource) → the mutating and the validating actions.
@@ -79,7 +87,6 @@ class AdmissionChain:
     def _all_steps(self, clock: Clock, rand: Rand) -> tuple[Step, ...]:
         store, access, limits = self._store, self._access, self.limits
         accounts = PodAccounts(store, clock, rand, tls=access.certificates)
-        security = PodSecurity(store)
         runtimes = RuntimeClasses(store, self._kinds.of_resource("runtimeclasses"), self.earlier_rules)
         tokens = TokenSecrets(store, access.tokens)
 
@@ -101,7 +108,8 @@ class AdmissionChain:
             Step(
                 "PodSecurity",
                 validate=dict.fromkeys(
-                    ("CREATE,UPDATE *", "UPDATE pods/ephemeralcontainers", "UPDATE pods/status"), security.admit
+                    ("CREATE,UPDATE *", "UPDATE pods/ephemeralcontainers", "UPDATE pods/status", "UPDATE namespaces/*"),
+                    self.pod_security.admit,
                 ),
             ),
             Step(
@@ -151,6 +159,11 @@ class AdmissionChain:
             Step("", validate={"CREATE,UPDATE */*": lambda w: access.admit(w.request, w.kind, w.new, w.old)}),
             # ValidatingAdmissionPolicy and ValidatingAdmissionWebhook.
             Step("", validate={"CREATE,UPDATE,DELETE */*": _ask_validating_reviewers}),
+            Step(
+                "DefaultPodSecurity",
+                mutate={"CREATE,UPDATE,DELETE */*": lambda write: self.newcomers.notice_caller(write.request)},
+                validate=dict.fromkeys(_GRANTS, self.newcomers.notice_write),
+            ),
             Step("ResourceQuota"),  # a part of the transaction: see ``charge``
         )
 

@@ -3,6 +3,13 @@
 A violation of the ``pod-security.kubernetes.io/enforce`` level refuses the pod. A violation of the ``audit`` level is
 recorded, and a violation of the ``warn`` level is reported to the client. Workloads such as Deployments are never
 refused, but they cause warnings, so that their owners learn of the problem before pods are created.
+
+Unlike in Kubernetes, a role in one namespace must not lead to the files of a node. So the plugin ``DefaultPodSecurity``
+adds three rules to a cluster that several people use:
+
+1. A namespace without the label enforces ``baseline``, except ``kube-system``.
+2. Only a role of the whole cluster can change the enforced level.
+3. Only users with such a role can enter a running pod that the namespace would refuse under ``baseline``.
 """
 
 from __future__ import annotations
@@ -14,6 +21,9 @@ from collections.abc import Iterable, Mapping
 from functools import reduce
 from typing import Any, Final, NamedTuple
 
+from controlplane.api.access.gate import Access
+from controlplane.api.access.node_authorizer import node_of
+from controlplane.api.admission.newcomers import Newcomers
 from controlplane.api.admission.pod_security_standards import LATEST, LEVELS, Violation, violations
 from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind, invalid, kind_of_resource
@@ -25,14 +35,18 @@ from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.objects import BACKUP_HOOK
+from controlplane.kube.objects import BACKUP_HOOK, MIRROR_ANNOTATION
+from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
-__all__ = ["PodSecurity"]
+__all__ = ["ENFORCE_LABEL", "PodSecurity", "refused_by_default"]
 
 _audit = logging.getLogger("quarterdeck.audit")
 
 _PREFIX: Final = "pod-security.kubernetes.io/"
+ENFORCE_LABEL: Final = _PREFIX + "enforce"
+_PRIVILEGED: Final = LEVELS[0]
+_BASELINE: Final = LEVELS[1]
 _NAMESPACES: Final = kind_of_resource("namespaces")
 _PODS: Final = kind_of_resource("pods")
 _RELEASE: Final = re.compile(r"v1\.(0|[1-9][0-9]*)")
@@ -85,18 +99,35 @@ def policies_of(labels: Mapping[str, str], faults: FieldErrors) -> NamespacePodS
     return policies
 
 
-class PodSecurity:
-    """Checks writes against the Pod Security policies of their namespace."""
+def refused_by_default(namespace: Namespace, pod: Any) -> list[str]:
+    """Return the reasons for which the default of a namespace refuses a pod or a pod template."""
+    meta = namespace.metadata
+    if not _has_default(meta.name, meta.labels):
+        return []
+    policy = policies_of(_with_default(meta.name, meta.labels), FieldErrors()).enforce
+    return [one.reason for one in policy.violations(pod.metadata.annotations, pod.spec)]
 
-    def __init__(self, store: ObjectStore) -> None:
+
+class PodSecurity:
+    """Checks writes against the Pod Security policies of their namespace.
+
+    ``newcomers`` is None if only the labels decide, as in Kubernetes.
+    """
+
+    def __init__(self, store: ObjectStore, access: Access, newcomers: Newcomers | None) -> None:
         self._store = store
+        self._access = access
+        self._newcomers = newcomers
+
+    def _is_shared(self) -> bool:
+        return self._newcomers is not None and self._newcomers.is_shared()
 
     async def admit(self, write: Write) -> None:
         """Check a new or changed pod, workload or namespace. Raises ApiError."""
         kind, new, old = write.kind, write.new, write.old
         if kind is _NAMESPACES:
             if old is None or new.metadata.labels != old.metadata.labels:
-                await self._check_namespace(write.request, new, old)
+                await self._check_namespace(write)
             return
         if kind is _PODS:
             if old is not None and not _runs_new_code(new, old):
@@ -111,45 +142,90 @@ class PodSecurity:
             if kind is _PODS:  # only pods can be refused; other kinds get warnings
                 write.compare[home.key] = home.mod_revision
 
+    async def admit_connection(self, request: Request, pod: Pod) -> None:
+        """Check ``exec``, ``attach`` or ``port-forward``. The pod may be older than the level of its namespace.
+
+        Raises:
+            ApiError: Forbidden.
+        """
+        if self._newcomers is not None:
+            await self._newcomers.notice_caller(request)
+        meta = pod.metadata
+        if not self._is_shared() or await self._may_choose_level(request, meta.namespace):
+            return
+        labels = (await self._store.require(_NAMESPACES, "", meta.namespace)).message().metadata.labels
+        enforced = policies_of(_with_default(meta.namespace, labels), FieldErrors()).enforce
+        policy = enforced._replace(level=_BASELINE)
+        if enforced.level != _PRIVILEGED and (found := _text(policy.violations(meta.annotations, pod.spec))):
+            why = f'only an administrator may enter a pod that violates PodSecurity "{policy}": {found}'
+            text = f'pods "{meta.name}" is forbidden: {why}. {_advice(meta.namespace, labels)}'
+            raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
+
+    async def _may_choose_level(self, request: Request, namespace: str) -> bool:
+        """Return whether a role of the whole cluster lets the caller change a Namespace."""
+        if not request.caller.limited:
+            return True
+        for verb in ("patch", "update"):
+            if await self._access.why(request.caller.user, Attributes(verb, "", "namespaces", name=namespace)):
+                return True
+        return False
+
     def _check(self, request: Request, kind: Kind, obj: Any, home: Stored) -> None:
         """Check a pod, or a workload with a pod template, against the policies of its namespace.
 
         Raises:
             ApiError: Forbidden, the pod violates the enforced level.
         """
-        if _PREFIX.encode() not in home.raw:
+        namespace, warnings = obj.metadata.namespace, request.warnings
+        labels = home.message().metadata.labels if _PREFIX.encode() in home.raw else {}
+        # A static pod runs whether or not it has a mirror pod, which only shows it.
+        is_mirror = kind is _PODS and MIRROR_ANNOTATION in obj.metadata.annotations and node_of(request.caller.user)
+        by_default = _has_default(namespace, labels) and not is_mirror and self._is_shared()
+        if not labels and not by_default:
             return
-        policies, warnings = policies_of(home.message().metadata.labels, FieldErrors()), request.warnings
+        policies = policies_of(_with_default(namespace, labels) if by_default else labels, FieldErrors())
         pod = obj if kind is _PODS else reduce(getattr, kind.template, obj)
         found = {policy: _text(policy.violations(pod.metadata.annotations, pod.spec)) for policy in set(policies)}
+        advice = f". {_advice(namespace, labels)}" if by_default and found[policies.enforce] else ""
         if found[policies.audit]:
             said = f'would violate PodSecurity "{policies.audit}": {found[policies.audit]}'
             warnings.annotate(f"{_PREFIX}audit-violations", said)
-            key = f"{obj.metadata.namespace}/{obj.metadata.name}"
+            key = f"{namespace}/{obj.metadata.name}"
             _audit.info("event=pod_security kind=%s object=%s violation=%r", kind.kind, key, said)
         if kind is _PODS:
             warnings.annotate(f"{_PREFIX}enforce-policy", str(policies.enforce))
             if found[policies.enforce]:
                 why = f'violates PodSecurity "{policies.enforce}": {found[policies.enforce]}'
-                text = f'pods "{obj.metadata.name}" is forbidden: {why}'
+                text = f'pods "{obj.metadata.name}" is forbidden: {why}{advice}'
                 raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
         if found[policies.warn]:
             warnings.warn([f'would violate PodSecurity "{policies.warn}": {found[policies.warn]}'])
+        if advice:  # a warning of its own, because long warnings are shortened
+            warnings.warn([f"the namespace refuses these pods{advice}"])
 
-    async def _check_namespace(self, request: Request, new: Namespace, old: Namespace | None) -> None:
+    async def _check_namespace(self, write: Write) -> None:
         """Check the labels of a namespace. Warn about existing pods that violate a new, stricter level.
 
         Raises:
             InvalidError: a label has an invalid value.
+            ApiError: Forbidden, the caller may not change the enforced level.
         """
+        request, name, labels = write.request, write.new.metadata.name, write.new.metadata.labels
+        earlier = {} if write.old is None else write.old.metadata.labels
         faults, known = FieldErrors(), FieldErrors()
-        policy = policies_of(new.metadata.labels, faults).enforce
-        before = policies_of(old.metadata.labels if old is not None else {}, known).enforce
+        policy = policies_of(labels, faults).enforce
+        before = policies_of(earlier, known).enforce
         if faults.causes and faults.causes != known.causes:
-            raise invalid(_NAMESPACES, new.metadata.name, faults)
+            raise invalid(_NAMESPACES, name, faults)
+        if write.old is None or (policy == before and labels.get(ENFORCE_LABEL) == earlier.get(ENFORCE_LABEL)):
+            return
+        if self._is_shared():
+            if not await self._may_choose_level(request, name):
+                raise write.forbidden(f"a role in the namespace is not enough to change the label {ENFORCE_LABEL}")
+            policy = policies_of(_with_default(name, labels), FieldErrors()).enforce
         is_relaxed = policy.version == before.version and LEVELS.index(policy.level) <= LEVELS.index(before.level)
-        if old is not None and policy.level != LEVELS[0] and not is_relaxed and request.warnings.is_read:
-            request.warnings.warn(await self._existing(new.metadata.name, policy))
+        if policy.level != _PRIVILEGED and not is_relaxed and request.warnings.is_read:
+            request.warnings.warn(await self._existing(name, policy))
 
     async def _existing(self, namespace: str, policy: PodSecurityLevel) -> list[str]:
         """Return warnings about existing pods that violate a policy. Pods with the same problems share a warning."""
@@ -169,6 +245,21 @@ class PodSecurity:
                 f'existing pods in namespace "{namespace}" violate the new PodSecurity enforce level "{policy}"'
             )
         return [*warnings, *sorted(f"{_first_of(some)}: {reasons}" for reasons, some in names.items())]
+
+
+def _has_default(namespace: str, labels: Mapping[str, str]) -> bool:
+    return ENFORCE_LABEL not in labels and namespace != "kube-system"
+
+
+def _with_default(namespace: str, labels: Mapping[str, str]) -> Mapping[str, str]:
+    return {**labels, ENFORCE_LABEL: _BASELINE} if _has_default(namespace, labels) else labels
+
+
+def _advice(namespace: str, labels: Mapping[str, str]) -> str:
+    """Name the command that allows all pods in a namespace, and its price."""
+    overwrite = " --overwrite" if ENFORCE_LABEL in labels else ""
+    command = f"kubectl label{overwrite} namespace {namespace} {ENFORCE_LABEL}={_PRIVILEGED}"
+    return f"To let the namespace's users control the nodes with such pods, an administrator can run: {command}"
 
 
 def _text(found: Iterable[Violation]) -> str:

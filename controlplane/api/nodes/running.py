@@ -44,10 +44,11 @@ class AgentCalls(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ContainerAddress:
-    """The node and the container that a request is for. ``container`` is empty if the request is for the whole pod."""
+    """The node, the pod and the container that a request is for. ``container`` is empty for the whole pod."""
 
     agents: AgentCalls
     node: Node
+    pod: Pod
     container: str
 
     def stream(self, method: str, request: Any) -> AsyncGenerator[Any, None]:
@@ -82,7 +83,7 @@ class RunningPods:
         if not pod.spec.nodeName:
             raise bad_request(f'pod "{name}" does not have a host assigned yet')
         node: Node = (await self._store.require(_NODES, "", pod.spec.nodeName)).message()
-        return ContainerAddress(self._calls_to(node, agents), node, container or "")
+        return ContainerAddress(self._calls_to(node, agents), node, pod, container or "")
 
     async def logs(self, request: api_pb2.LogsRequest) -> AsyncGenerator[api_pb2.LogChunk, None]:
         """Stream the log of a container."""

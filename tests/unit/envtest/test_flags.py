@@ -15,7 +15,13 @@ def test_repeated_lists_add_up_and_the_last_single_value_wins():
         ["--disable-admission-plugins=ServiceAccount", "--disable-admission-plugins=Priority,LimitRanger", "",
          "--secure-port=1", "--secure-port", "2", "--bind-address=::1", "--cert-dir=/c"]
     )  # fmt: skip
-    assert flags.plugins.disabled == {"ServiceAccount", "Priority", "LimitRanger", "NodeRestriction"}
+    assert flags.plugins.disabled == {
+        "ServiceAccount",
+        "Priority",
+        "LimitRanger",
+        "NodeRestriction",
+        "DefaultPodSecurity",
+    }
     assert (flags.address, flags.tls.cert) == ("[::1]:2", Path("/c/apiserver.crt"))
 
 
