@@ -7,7 +7,7 @@ Start with ``app``, which runs a replica from its start to its end. ``supervisio
   ``member`` finds this replica's identity, and ``slow_leader`` hands leadership over if a follower is much faster.
 - The start: ``refounding`` keeps replicas without data from founding an empty cluster. ``pending_connections`` holds
   early clients, and ``leader_tasks`` has the parts that are loaded late.
-- ``encryption_keys`` stops a replica that lacks keys which its data needs.
+- ``encryption_keys`` stops a replica that lacks keys which its data needs. ``own_keys`` encrypts the signing keys.
 - ``leadership`` runs the work of the leader for each term.
 - Stored objects that configure the API: ``custom_kinds``, ``webhooks``, ``flow_schemas``, ``presence``.
 - ``revoked_names`` follows the revocations in the store.

@@ -13,13 +13,21 @@ import asyncio
 import json
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from controlplane.api.stored.encryption_at_rest import PLAIN, ClosedError, Encryption, key_name_of, resource_at
+from controlplane.api.stored.encryption_at_rest import (
+    OWN_KEYS,
+    PLAIN,
+    ClosedError,
+    Encryption,
+    is_sealed,
+    key_name_of,
+    resource_at,
+)
 from controlplane.api.stored.objects import kv_errors
-from controlplane.api.stored.storage import ENCRYPTED, REGISTRY, prefix_end
+from controlplane.api.stored.storage import REGISTRY, prefix_end
 from controlplane.base.cancellation import shared_task
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
@@ -28,6 +36,7 @@ from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.base.text import printable
 from controlplane.kube.errors import UnavailableError
 from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.store.key_classes import ALLOWS_UNREADABLE, ENCRYPTION_RECORD
 from controlplane.store.kv import KVStore
 
@@ -100,6 +109,8 @@ class KeyCheck:
         #: The record that this replica has still to write.
         self._unsaved: _Record | None = None
         self.passed = asyncio.Event()
+        #: The names of the keys that stored values need, but that the owner has given up.
+        self.lost: Sequence[str] = ()
 
     async def run(self) -> None:
         """Check the keys as soon as the store answers, and keep the record. Raises ConfigError if the check fails."""
@@ -140,8 +151,8 @@ class KeyCheck:
                 "cluster encrypts. Start it with the cluster's --encryption-provider-config. To turn encryption off on "
                 "purpose, first start all replicas with a file that has identity as the first provider for them"
             )
-        lost = sorted(name for name in closed if record.allows_unreadable or name in (*record.lost, *self._lost))
-        own = _Record(self._encryption.fingerprints() or _Record().keys, self._encryption.resources(), tuple(lost))
+        self.lost = sorted(name for name in closed if record.allows_unreadable or name in (*record.lost, *self._lost))
+        own = _Record(self._encryption.fingerprints() or _Record().keys, self._encryption.resources(), tuple(self.lost))
         self._unsaved = None if own == record else own
         self.passed.set()
         return ""
@@ -161,20 +172,28 @@ class KeyCheck:
     async def _closed_values(self) -> dict[str, list[bytes]]:
         """Try a few values of each resource and key name. Return the store's keys of those that cannot be read."""
         closed, tried = defaultdict[str, list[bytes]](list), Counter[object]()
-        has_keys, turns, start = bool(self._encryption.fingerprints()), CooperativeLoop(self._clock), REGISTRY.encode()
-        request = etcd.RangeRequest(key=start, range_end=prefix_end(start), limit=LIST_PAGE_MAX, serializable=True)
-        while True:
-            page = await self._kv.range(request)
-            for kv in page.kvs:
-                if (has_keys or kv.value.startswith(ENCRYPTED)) and (resource := resource_at(kv.key)) is not None:
+        has_keys = bool(self._encryption.fingerprints())
+        async for page in self._pages():
+            for kv in page:
+                if not has_keys and not is_sealed(kv.value):
+                    continue
+                if (resource := resource_at(kv.key)) is not None or kv.key.startswith(OWN_KEYS):
                     name = key_name_of(kv.value)
                     tried[resource, name] += 1
                     if tried[resource, name] <= _SAMPLES_EACH and not self._opens(kv.key, kv.value):
                         closed[name].append(kv.key)
-            if not page.more:
-                return closed
-            request.key = page.kvs[-1].key + b"\0"
-            await turns.give()
+        return closed
+
+    async def _pages(self) -> AsyncIterator[Sequence[KeyValue]]:
+        """Yield all values that may be encrypted."""
+        turns = CooperativeLoop(self._clock)
+        for start in (REGISTRY.encode(), *OWN_KEYS):
+            request = etcd.RangeRequest(key=start, range_end=prefix_end(start), limit=LIST_PAGE_MAX, serializable=True)
+            while (page := await self._kv.range(request)).more:
+                yield page.kvs
+                request.key = page.kvs[-1].key + b"\0"
+                await turns.give()
+            yield page.kvs
 
     def _opens(self, key: bytes, value: bytes) -> bool:
         try:

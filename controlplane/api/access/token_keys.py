@@ -23,6 +23,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
+from controlplane.api.stored.encryption_at_rest import is_sealed
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
@@ -193,6 +194,15 @@ class SigningKeys:
         return HmacKey(key.removeprefix(TOKEN_KEYS).decode(), secret)
 
     async def _read_key(self, key: bytes) -> bytes | None:
+        value = await self._read_unrevoked(key)
+        if value is not None and is_sealed(value):
+            text = (
+                f"{key.decode()} cannot be decrypted: give the replicas its key, or name that in --lost-encryption-keys"
+            )
+            raise ApiError(Code.INTERNAL, text)
+        return value
+
+    async def _read_unrevoked(self, key: bytes) -> bytes | None:
         """Read a key and its generation at one revision. If that generation is revoked, first delete all keys."""
         if not (generation := self.revocations().generation_of(SIGNING_KEYS)):
             return await self._read(key)

@@ -4,6 +4,8 @@ An encrypted value is ``k8s:enc:<provider>:v1:<key name>:`` and the output of th
 provider encrypts new values; all keys can decrypt. The provider ``identity`` stands for plain values, which are refused
 if it is not listed. See https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/.
 
+The cluster's own private keys follow the rule for Secrets, but may always be plain; see ``server.own_keys``.
+
 ============  =========================================================================================
 ``aesgcm``    12 random bytes, ciphertext, tag; the value's key in the store is authenticated with it
 ``aescbc``    16 random bytes, ciphertext padded by PKCS #7; nothing is authenticated
@@ -32,10 +34,15 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.config_file import Section, read_config
 
-__all__ = ["PLAIN", "ClosedError", "Encryption", "OpenedValue", "key_name_of", "resource_at"]
+__all__ = ["OWN_KEYS", "PLAIN", "ClosedError", "Encryption", "OpenedValue", "is_sealed", "key_name_of", "resource_at"]
 
 #: The provider of values that are not encrypted.
 PLAIN: Final = "identity"
+#: The prefixes of the store's keys that hold the cluster's own private keys.
+OWN_KEYS: Final = (b"/quarterdeck/front-proxy", b"/quarterdeck/token-keys/")
+#: Their encrypted values begin with this. Release 0.9.0 would replace a value with the usual beginning by the text of
+#: an error, and would then accept tokens that are signed with that text.
+_OWN_MARK: Final = b"quarterdeck:"
 #: Nonces must not come from a seeded generator: two values with the same nonce and key reveal their contents.
 _RAND: Final = SystemRand()
 _REGISTRY: Final = REGISTRY.encode()
@@ -191,7 +198,7 @@ class Encryption:
 
     def _keys_for(self, place: bytes) -> tuple[_Key, ...]:
         """The keys for the kind of the object at ``place``. Empty if its values are not encrypted."""
-        found = resource_at(place)
+        found = ("", "secrets") if place.startswith(OWN_KEYS) else resource_at(place)
         if found is None:
             return ()
         rules = self._rules
@@ -202,7 +209,8 @@ class Encryption:
         keys = self._keys_for(place)
         if not keys or keys[0].cipher is None:
             return value
-        return keys[0].prefix + keys[0].cipher.encrypt(place, value)
+        mark = _OWN_MARK if place.startswith(OWN_KEYS) else b""
+        return mark + keys[0].prefix + keys[0].cipher.encrypt(place, value)
 
     def open(self, place: bytes, value: bytes) -> OpenedValue:
         """Decrypt the value that is stored at the key ``place``.
@@ -211,6 +219,10 @@ class Encryption:
             ClosedError: no key can decrypt it.
         """
         keys = self._keys_for(place)
+        if place.startswith(OWN_KEYS):
+            if not is_sealed(value):
+                return OpenedValue(value, stale=bool(keys) and keys[0].cipher is not None)
+            value = value.removeprefix(_OWN_MARK)
         sealed = value.startswith(ENCRYPTED)
         if not keys and not sealed:
             return OpenedValue(value, stale=False)
@@ -229,10 +241,16 @@ class Encryption:
         raise ClosedError(why or f"it is encrypted by {shown(value)}, which the encryption configuration does not have")
 
 
+def is_sealed(value: bytes) -> bool:
+    """Whether a value is encrypted, or stands for one that could not be decrypted."""
+    return value.startswith((ENCRYPTED, _OWN_MARK + ENCRYPTED))
+
+
 def key_name_of(value: bytes) -> str:
     """The provider and key name in the prefix of a stored value, such as ``aesgcm:key1``, or :data:`PLAIN`."""
-    if not value.startswith(ENCRYPTED):
+    if not is_sealed(value):
         return PLAIN
+    value = value.removeprefix(_OWN_MARK)
     provider, _, key = value[len(ENCRYPTED) : len(ENCRYPTED) + 300].partition(b":v1:")
     return (provider[:20] + b":" + key.partition(b":")[0]).decode(errors="backslashreplace")
 
