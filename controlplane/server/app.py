@@ -92,6 +92,7 @@ from controlplane.server.moving.participant import MoveParticipant
 from controlplane.server.moving.saved import with_saved_store
 from controlplane.server.moving.service import StoresService
 from controlplane.server.object_counts import ObjectCounts
+from controlplane.server.own_keys import OwnKeyEncryption
 from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
 from controlplane.server.quarantined_objects import quarantine_problem, tell_quarantined
@@ -282,6 +283,7 @@ class App:
         if config.encryption_provider_config is not None:
             self.kv = EncryptedStore(self.kv, encryption)
         self._keys = KeyCheck(self.backend.kv, encryption, config.lost_encryption_keys, clock)
+        self._own_keys = OwnKeyEncryption(self.backend.kv, encryption, self.backend.group, clock)
         self.group = self.backend.group
         self._streams = self.backend.streams
         self._moves = MoveParticipant(config, self.backend, clock, rand)
@@ -448,6 +450,7 @@ class App:
             follow_freshness(self.backend.catch_up, self._on_freshness, self._machine_clock, patience_s), "freshness"
         )
         self._spawn(self._keys.run(), "encryption-keys")
+        self._spawn(self._own_keys.run(self._keys), "own-keys")
         self._spawn(self._drain.run(), "drain")
         self._spawn(self._moves.run(), "moves")
         self._spawn(self.sessions.run(), "sessions")
