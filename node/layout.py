@@ -31,6 +31,7 @@
       image-volumes/UID/DIGEST/         mount point of an image volume, with containerd before 2.1
       images/DIGEST/                    an image from an archive: image.json, and the shared files in root/
       pulled/                           images from registries, not unpacked; see ``node.images.pulled``
+      image-permissions.json            who may use the images of a container runtime; see ``images.permissions``
       images.sock                       the socket through which ``qd images`` connects to the agent
       reserve/                          blocks and inodes that the agent frees for its own files on a full disk
       seccomp/                          seccomp profiles for pods, provided by the node's administrator
@@ -50,12 +51,16 @@ from __future__ import annotations
 import json
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
+
+from google.protobuf.message import DecodeError
 
 from controlplane.base.atomic_files import replace_file
 from controlplane.base.directories import remove_tree
 from controlplane.base.errors import ConfigError
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["FORMAT_VERSION", "Layout", "UnsafeNameError", "read_json", "write_atomic", "write_json"]
 
@@ -68,8 +73,9 @@ _PRIVATE: Final = 0o700
 _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
     {
-        "disk-check", "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lineage", "lock",
-        "network", "podips.json", "pods", "pulled", "ranges.json", "reserve", "seccomp", "serving.sock", "volumes",
+        "disk-check", "dns.sock", "format.json", "image-permissions.json", "image-volumes", "images", "images.sock",
+        "lineage", "lock", "network", "podips.json", "pods", "pulled", "ranges.json", "reserve", "seccomp",
+        "serving.sock", "volumes",
     }
 )  # fmt: skip
 _SAFE: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9._]{0,252}")
@@ -95,6 +101,7 @@ class Layout:
         self.seccomp = self.root / "seccomp"
         self.images = self.root / "images"
         self.pulled = self.root / "pulled"
+        self.image_permissions = self.root / "image-permissions.json"
         self.reserve = self.root / "reserve"
         self._format = self.root / "format.json"
 
@@ -237,6 +244,14 @@ class Layout:
     def pod_uids(self) -> list[str]:
         """Return the UIDs of all pods that have a directory."""
         return sorted(path.name for path in self.pods.iterdir() if path.is_dir() and _SAFE.fullmatch(path.name))
+
+    def saved_pods(self) -> list[Pod]:
+        """Return the pods as they were last assigned, except those whose files are damaged. Raises OSError."""
+        pods = []
+        for uid in self.pod_uids():
+            with suppress(FileNotFoundError, DecodeError):
+                pods.append(Pod.FromString(self.pod_manifest(uid).read_bytes()))
+        return pods
 
 
 def _is_passable(directory: Path) -> bool:

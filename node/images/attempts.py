@@ -11,7 +11,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from node.runtime.base import ImageError, Tell
 
-__all__ = ["NotPulledError", "PullAttempts", "tell_present"]
+__all__ = ["NotPulledError", "PullAttempts", "is_unanswered", "never_pulled", "tell_present"]
 
 #: The pause after a failed pull. It doubles with each further failure, up to the maximum.
 _PAUSE_S_MIN: Final = 10.0
@@ -20,7 +20,11 @@ _MINUTE_S: Final = 60
 
 
 class NotPulledError(QuarterdeckError):
-    """The image cannot be pulled; the message says why."""
+    """The image cannot be pulled; the message says why. ``is_unreachable``: no registry has answered."""
+
+    def __init__(self, message: str, *, is_unreachable: bool = False) -> None:
+        super().__init__(message)
+        self.is_unreachable = is_unreachable
 
 
 @dataclass(slots=True)
@@ -77,6 +81,18 @@ class PullAttempts:
     def forget(self, uid: str) -> None:
         """Forget the failures of a pod that is gone."""
         self._failures = {key: failure for key, failure in self._failures.items() if key[0] != uid}
+
+
+def is_unanswered(error: ImageError) -> bool:
+    """Return whether :meth:`PullAttempts.run` has failed because no registry could be reached."""
+    return isinstance(error.__cause__, NotPulledError) and error.__cause__.is_unreachable
+
+
+def never_pulled(image: str) -> ImageError:
+    """Return the error for a stored image that a pod may not use, if no registry may be asked."""
+    why = "the pod has no credentials that have pulled it on this node, and it may not be pulled again"
+    remedy = "add imagePullSecrets, and use imagePullPolicy IfNotPresent"
+    return ImageError("ErrImageNeverPull", f'Container image "{image}" cannot be used, because {why}: {remedy}')
 
 
 def tell_present(image: str, tell: Tell) -> None:

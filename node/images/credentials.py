@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from node.images.names import HUB, InvalidNameError, full_name, without_tag
+from node.images.names import HUB, repository_of
 
 __all__ = ["auth_of", "credentials_for", "credentials_for_repository", "policy_of"]
 
@@ -25,11 +25,7 @@ def policy_of(image: str, asked: str) -> str:
 
 def credentials_for(image: str, secrets: Sequence[bytes]) -> list[cri.AuthConfig]:
     """Return the credentials for an image from Docker configurations. See :func:`credentials_for_repository`."""
-    try:
-        repository = without_tag(full_name(image))
-    except InvalidNameError:
-        repository = without_tag(image)  # the runtime refuses the name with a reason
-    return credentials_for_repository(repository, secrets)
+    return credentials_for_repository(repository_of(image), secrets)
 
 
 def credentials_for_repository(repository: str, secrets: Sequence[bytes]) -> list[cri.AuthConfig]:

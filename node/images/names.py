@@ -8,7 +8,7 @@ from typing import Final
 
 from controlplane.base.errors import QuarterdeckError
 
-__all__ = ["HUB", "InvalidNameError", "full_name", "name_of_file", "without_tag"]
+__all__ = ["HUB", "InvalidNameError", "full_name", "name_of_file", "repository_of", "without_tag"]
 
 #: The registry of names such as ``nginx``.
 HUB: Final = "docker.io"
@@ -53,3 +53,11 @@ def without_tag(full: str) -> str:
 def name_of_file(path: Path, tag: str) -> str:
     """Return the name for an image without a name, which is that of its file: ``redis:latest`` for ``redis.tar.gz``."""
     return f"{_ENDINGS.sub('', path.name).lower()}:{tag or 'latest'}"
+
+
+def repository_of(name: str) -> str:
+    """Return the repository of an image with the host of its registry, even if the name is invalid."""
+    try:
+        return without_tag(full_name(name))
+    except InvalidNameError:
+        return without_tag(name)  # a runtime refuses the name with a reason

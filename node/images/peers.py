@@ -2,6 +2,9 @@
 
 A node asks the agents of some other nodes for the image, one after the other. It verifies the digests of all blobs, as
 it does for a registry. It cannot verify which image a tag refers to, so it trusts the other node's answer.
+
+For a private image, a node must prove that it has credentials which have pulled the image. The proof follows the name,
+so agents of earlier releases, which cannot tell private images from public ones, do not find the image.
 """
 
 from __future__ import annotations
@@ -9,9 +12,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol
 
 import grpc
 
@@ -22,9 +25,10 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from controlplane.transport.channel import Credentials, new_channel
+from node.images.permissions import proof_of
 from node.images.registry import MANIFEST_BYTES_MAX, RegistryError
 
-__all__ = ["PeerImage", "Peers", "PeersOfCluster"]
+__all__ = ["PeerImage", "Peers", "PeersOfCluster", "split_proof"]
 
 log = logging.getLogger("quarterdeck.images")
 
@@ -33,13 +37,20 @@ _ASKED_MAX: Final = 16
 _NODES_S: Final = 10.0
 _ANSWER_S: Final = 3.0
 _BLOB_S: Final = 3_600.0
+_PROOF: Final = "?proof="
+
+
+def split_proof(asked: str) -> tuple[str, str]:
+    """Return the name of the image and the proof in a request. Agents of earlier releases send no proof."""
+    name, _, proof = asked.partition(_PROOF)
+    return name, proof
 
 
 class Peers(Protocol):
     """Finds images on other nodes."""
 
-    def having(self, name: str) -> AsyncGenerator[PeerImage, None]:
-        """Yield the image from each node that has it. ``name`` is the full name.
+    def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage, None]:
+        """Yield the image from each node that gives it for one of ``marks``. ``name`` is the full name.
 
         Each result can be used until the caller requests the next one.
         """
@@ -47,12 +58,29 @@ class Peers(Protocol):
 
 
 class PeerImage:
-    """An image on another node; an ``ImageSource``."""
+    """An image on another node; an ``ImageSource``. The node ``asker`` proves that it has the credentials of
+    ``mark``."""
 
-    def __init__(self, node: str, name: str, stub: Any) -> None:
+    def __init__(self, node: str, name: str, stub: Any, mark: str, asker: str) -> None:
         self._node = node
-        self._name = name
+        self._name = f"{name}{_PROOF}{proof_of(mark, asker)}"
         self._stub = stub
+        self.mark = mark
+
+    @classmethod
+    async def find(cls, node: str, name: str, stub: Any, marks: Sequence[str], asker: str) -> PeerImage | None:
+        """Return the image with the first mark that the node accepts. None if it accepts none."""
+        for mark in marks:
+            image = cls(node, name, stub, mark, asker)
+            try:
+                await image.manifest("")
+            except RegistryError as error:
+                log.debug("event=peer-without-image image=%s why=%s", name, error)
+                if error.is_unreachable:
+                    break
+            else:
+                return image
+        return None
 
     def __str__(self) -> str:
         return f"node {self._node}"
@@ -74,7 +102,8 @@ class PeerImage:
                 if len(data) > MANIFEST_BYTES_MAX:
                     raise RegistryError(f"{self} sent a manifest of more than {MANIFEST_BYTES_MAX >> 20} MiB")
         except grpc.aio.AioRpcError as error:
-            raise RegistryError(f"{self}: {error.details()}") from error
+            is_missing = error.code() is grpc.StatusCode.NOT_FOUND
+            raise RegistryError(f"{self}: {error.details()}", is_unreachable=not is_missing) from error
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
         if wanted and digest != wanted:
             raise RegistryError(f"{self} sent a manifest with the digest {digest} instead of {wanted}")
@@ -110,7 +139,7 @@ class PeersOfCluster:
         self._credentials = credentials
         self._rand = rand
 
-    async def having(self, name: str) -> AsyncGenerator[PeerImage, None]:
+    async def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage, None]:
         """See :class:`Peers`."""
         try:
             async with asyncio.timeout(_NODES_S):
@@ -118,17 +147,13 @@ class PeersOfCluster:
         except (ApiError, TimeoutError) as error:
             log.info("event=no-peers image=%s why=%r", name, error)
             return
+        asker = self._own if self._credentials is not None else ""  # without TLS, callers have no names
         for _ in range(min(len(nodes), _ASKED_MAX)):
             node = nodes.pop(self._rand.randint(0, len(nodes) - 1))
             channel = new_channel(_address(node), credentials=self._credentials, server_name=node.metadata.name)
             try:
-                image = PeerImage(node.metadata.name, name, cast(Any, AgentStub(channel)))
-                try:
-                    await image.manifest("")
-                except RegistryError as error:
-                    log.debug("event=peer-without-image image=%s why=%s", name, error)
-                    continue
-                yield image
+                if image := await PeerImage.find(node.metadata.name, name, AgentStub(channel), marks, asker):
+                    yield image
             finally:
                 await channel.close()
 

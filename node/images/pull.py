@@ -11,9 +11,9 @@ import base64
 import hashlib
 import json
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,9 @@ from node.images import docker_config, registries
 from node.images.archive import DIGEST, ArchiveError, DiskRoom, get
 from node.images.attempts import NotPulledError
 from node.images.credentials import auth_of, credentials_for_repository
+from node.images.names import without_tag
 from node.images.peers import Peers
+from node.images.permissions import OF_NODE, PUBLIC, ImagePermissions, fingerprints
 from node.images.platforms import best_first, can_run, is_wanted, platform_here, platform_of
 from node.images.pulled import PartialBlob, PulledImages
 from node.images.registries import Endpoint
@@ -89,7 +91,7 @@ class _Manifest:
 
 
 class Puller:
-    """Pulls images into ``images``.
+    """Pulls images into ``images``, and notes in ``permissions`` which credentials have worked.
 
     Args:
         settings: the file with the settings of registries; None: the default file of the machine. See ``registries``.
@@ -101,6 +103,7 @@ class Puller:
     def __init__(
         self,
         images: PulledImages,
+        permissions: ImagePermissions,
         settings: Path | None,
         *,
         clock: Clock,
@@ -109,6 +112,7 @@ class Puller:
         peers: Peers | None = None,
     ) -> None:
         self._images = images
+        self._permissions = permissions
         self._settings = settings
         self._clock = clock
         self._threads = threads
@@ -118,7 +122,9 @@ class Puller:
         #: part of the key so that a slow or malicious registry does not delay pulls from others.
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
-    async def pull(self, name: str, secrets: Sequence[bytes] = (), *, with_peers: bool = False) -> int:
+    async def pull(
+        self, name: str, secrets: Sequence[bytes] = (), *, with_peers: bool = False, version: str = ""
+    ) -> int:
         """Pull an image, unless its current version is stored already. Return its compressed size in bytes.
 
         Args:
@@ -126,6 +132,7 @@ class Puller:
             secrets: Docker configurations with credentials. The credentials of the agent's user and of the settings are
                 tried after these.
             with_peers: ask other nodes if no registry can be reached.
+            version: the digest to ask for instead of the name's tag.
 
         Raises:
             NotPulledError: no registry provides the image, or the image cannot be written to the disk.
@@ -133,6 +140,7 @@ class Puller:
         host, _, rest = name.partition("/")
         path, separator, reference = rest.partition("@") if "@" in rest else rest.rpartition(":")
         assert separator, "a full name has a tag or a digest"
+        reference = version or reference
         try:
             endpoints = await self._endpoints(host)
             #: The reason of the failure at each place. On loopback, plain HTTP follows TLS, and its reason replaces the
@@ -157,10 +165,12 @@ class Puller:
                             answered.add(place)
             whys = list(failures.values()) or [f"no registry is asked for {name}"]
             if self._peers is not None and with_peers and not is_reachable:
-                async with aclosing(self._peers.having(name)) as having:
+                marks = await self._marks_for_peers(name, secrets)
+                async with aclosing(self._peers.having(name, list(marks))) as having:
                     async for peer in having:
                         try:
-                            size = await self._copy(peer, name, reference)
+                            size = await self._copy(peer, name, reference, "")
+                            await self._permissions.mark(self._images.image_of(name), marks[peer.mark])
                         except (RegistryError, ArchiveError) as error:
                             whys.append(str(error))
                         else:
@@ -170,7 +180,7 @@ class Puller:
             raise NotPulledError(str(error)) from error
         except OSError as error:
             raise NotPulledError(f"{self._images.folder}: {error.strerror or error}") from error
-        raise NotPulledError("; ".join(dict.fromkeys(whys)))
+        raise NotPulledError("; ".join(dict.fromkeys(whys)), is_unreachable=not is_reachable)
 
     async def can_pull(self, name: str) -> bool:
         """Return whether the settings allow a pull of this image from any registry.
@@ -183,13 +193,42 @@ class Puller:
         except QuarterdeckError as error:
             raise NotPulledError(str(error)) from error
 
+    async def credentials(self, name: str, secrets: Sequence[bytes]) -> list[cri.AuthConfig]:
+        """Return the credentials in ``secrets`` for the registry of an image and for its mirrors."""
+        host, _, path = without_tag(name).partition("/")
+        found = credentials_for_repository(f"{host}/{path}", secrets)
+        with suppress(QuarterdeckError):  # a pull reports that the settings cannot be read
+            for endpoint in await self._endpoints(host) if secrets else ():
+                found += [one for one in _credentials_at(endpoint, path, secrets) if one not in found]
+        return found
+
+    async def _marks_for_peers(self, name: str, secrets: Sequence[bytes]) -> dict[str, list[str]]:
+        """Return the marks that this node can prove, each with the marks that its copy then gets."""
+        repository = without_tag(name)
+        config, _ = await self._docker_config()
+        of_node = await self.credentials(name, [docker_config.stored_credentials(config)])
+        configured = (auth_of(one.auth) for one in await self._endpoints(name.partition("/")[0]))
+        of_node += [one for one in configured if one is not None and one.ByteSize() and one not in of_node]
+        marks = {PUBLIC: [PUBLIC]}
+        marks |= {one: [one] for one in await fingerprints(repository, await self.credentials(name, secrets))}
+        marks |= {one: [one, OF_NODE] for one in await fingerprints(repository, of_node)}
+        return marks
+
+    async def _docker_config(self) -> tuple[Mapping[str, Any], str]:
+        """Return the Docker configuration of the agent's user, and the reason if it cannot be read."""
+        try:
+            return await self._run(docker_config.read), ""
+        except ConfigError as error:  # public images do not need the file
+            log.warning("event=docker_config_ignored reason=%r", str(error))
+            return {}, f"the credentials of Docker were not used: {error}"
+
     async def _endpoints(self, host: str) -> Sequence[Endpoint]:
         # podman names the images that it builds `localhost/app`, so this host is no registry.
         return () if host == "localhost" else (await self._run(registries.load, self._settings)).endpoints(host)
 
     async def _pull_from(
         self,
-        connect: Callable[[str, cri.AuthConfig | None], Registry],
+        connect: Callable[..., Registry],
         endpoint: Endpoint,
         name: str,
         path: str,
@@ -200,27 +239,24 @@ class Puller:
 
         A credential helper is asked last. It may be missing, slow or locked, and public images do not need it.
         """
+        of_pod = _credentials_at(endpoint, path, secrets)
+        config, config_error = await self._docker_config()
+        of_node = _credentials_at(endpoint, path, [docker_config.stored_credentials(config)])
+        of_node.append(auth_of(endpoint.auth) or cri.AuthConfig())
 
         async def pull_with(auth: cri.AuthConfig | None) -> int:
-            registry = connect(path, auth)
-            digest = reference if ":" in reference else await registry.digest(reference)
-            if (size := self._images.size_of(name, digest)) is not None:
-                return size
-            return await self._copy(registry, name, digest if DIGEST.fullmatch(digest) else reference)
+            size = await self._update(connect(endpoint.repository(path), auth), name, reference)
+            image = self._images.image_of(name)
+            marks = [PUBLIC] if auth is None else await fingerprints(without_tag(name), [auth])
+            if auth is not None and (auth in of_node or auth not in of_pod):
+                marks.append(OF_NODE)
+            if auth is not None and not self._permissions.knows(image):
+                anonymous = connect(endpoint.repository(path), None, is_patient=False)
+                marks += [PUBLIC] if await _provides(anonymous, self._images.digest_of(name)) else []
+            await self._permissions.mark(image, marks)
+            return size
 
-        config, config_error = {}, ""
-        try:
-            config = await self._run(docker_config.read)
-        except ConfigError as error:  # public images do not need the file
-            config_error = f"the credentials of Docker were not used: {error}"
-            log.warning("event=docker_config_ignored reason=%r", str(error))
-        secrets = [*secrets, docker_config.stored_credentials(config)]
-        host, path = endpoint.host, endpoint.repository(path)
-        found = [*credentials_for_repository(f"{host}/{path}", secrets)]
-        if host != endpoint.url.authority:  # the credentials may name the default port
-            found += credentials_for_repository(f"{endpoint.url.authority}/{path}", secrets)
-        found.append(auth_of(endpoint.auth) or cri.AuthConfig())
-        credentials: list[cri.AuthConfig | None] = [one for one in found if one.ByteSize()]
+        credentials: list[cri.AuthConfig | None] = [one for one in (*of_pod, *of_node) if one.ByteSize()]
         failures: list[RegistryError] = []
         for auth in credentials or [None]:
             try:
@@ -233,15 +269,34 @@ class Puller:
         if config_error:
             raise RegistryError(f"{refused}; {config_error}", refused.status)
         try:
-            auth = await self._run(docker_config.ask_helper, config, host)
+            auth = await self._run(docker_config.ask_helper, config, endpoint.host)
         except docker_config.CredentialHelperError as error:
             raise RegistryError(f"{refused}; {error}", refused.status) from error
         if auth is None:
             raise refused
         return await pull_with(auth)
 
-    async def _copy(self, source: ImageSource, name: str, reference: str) -> int:
-        """Download the missing blobs of an image, and store the image under its name. Return its size in bytes."""
+    async def _update(self, registry: Registry, name: str, reference: str) -> int:
+        """Store the current version of an image, and return its size. The registry is asked even for a stored digest,
+        because it must accept the credentials."""
+        is_pinned = ":" in reference
+        digest = reference if is_pinned and not self._images.digest_of(name) else await registry.digest(reference)
+        if (size := self._images.size_of(name, digest)) is not None:
+            return size
+        wanted = digest if DIGEST.fullmatch(digest) and not is_pinned else reference
+        return await self._copy(registry, name, wanted, name.partition("/")[0])
+
+    async def _copy(self, source: ImageSource, name: str, reference: str, host: str) -> int:
+        """Download the missing blobs of an image, and store the image under its name. Return its size in bytes.
+
+        A manifest can name any blob. So the blobs of private images count as missing, unless they come from ``host``.
+        """
+        private = [
+            other
+            for other, image in self._images.names.items()
+            if other.partition("/")[0] != host and not self._permissions.is_for_all_pods(image)
+        ]
+        foreign = await self._run(self._images.blobs_of, private)
         others: list[str] = []
         async with aclosing(self._manifests(source, reference, others)) as manifests:
             async for manifest in manifests:
@@ -250,7 +305,7 @@ class Puller:
                     if manifest.is_unlabelled and not can_run(platform := await self._platform(source, config)):
                         others.append(platform)
                         continue
-                    await self._download_all(source, manifest.blobs)
+                    await self._download_all(source, manifest.blobs, foreign)
                     for digest, data in manifest.read.items():
                         await self._run(self._images.add, digest, data)
                     await self._run(self._images.keep, name, manifest.descriptor, config.digest, size)
@@ -299,18 +354,20 @@ class Puller:
 
     # -- blobs ---------------------------------------------------------------------------------------------------
 
-    async def _download_all(self, source: ImageSource, blobs: Sequence[_Blob]) -> None:
+    async def _download_all(self, source: ImageSource, blobs: Sequence[_Blob], again: Collection[str] = ()) -> None:
         room, slots = DiskRoom(self._images.folder, self._is_stopping), asyncio.Semaphore(_DOWNLOADS_MAX)
         try:
             async with TaskGroup() as group:
                 for blob in blobs:
-                    group.create_task(self._download(source, blob, room, slots))
+                    group.create_task(self._download(source, blob, room, slots, again))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    async def _download(self, source: ImageSource, blob: _Blob, room: DiskRoom, slots: asyncio.Semaphore) -> None:
+    async def _download(
+        self, source: ImageSource, blob: _Blob, room: DiskRoom, slots: asyncio.Semaphore, again: Collection[str]
+    ) -> None:
         async with slots, self._locks.setdefault((blob.digest, str(source)), asyncio.Lock()):
-            if self._images.has(blob.digest):
+            if self._images.has(blob.digest) and blob.digest not in again:
                 return
             if (data := _embedded(blob)) is not None:
                 await self._run(self._images.add, blob.digest, data)
@@ -379,6 +436,20 @@ class Puller:
             await asyncio.wait((doing,))
             doing.exception()  # otherwise asyncio logs the exception
             raise
+
+
+def _credentials_at(endpoint: Endpoint, path: str, secrets: Sequence[bytes]) -> list[cri.AuthConfig]:
+    """Return the credentials for a repository at an endpoint. They may name its default port."""
+    hosts = dict.fromkeys((endpoint.host, endpoint.url.authority))
+    return [one for host in hosts for one in credentials_for_repository(f"{host}/{endpoint.repository(path)}", secrets)]
+
+
+async def _provides(registry: Registry, digest: str) -> bool:
+    """Return whether a registry gives a manifest to this client."""
+    try:
+        return (await registry.digest(digest) or (await registry.manifest(digest))[1]) == digest
+    except RegistryError:
+        return False
 
 
 def _blobs(manifest: Mapping[str, Any]) -> tuple[_Blob, ...]:

@@ -4,6 +4,7 @@
 
     index.json              names of images, each with the digest of its manifest or index
     blobs/sha256/HEX        manifests, configurations and layers, with the same bytes as in the registry
+    permissions.json        who may use each image; see ``permissions``
     partial/HEX-SOURCE      incomplete blobs, from which interrupted downloads continue
 
 A blob gets its final name after its digest is verified. Layers are kept after they are unpacked, for two reasons:
@@ -150,9 +151,17 @@ class PulledImages:
         """
         found = self.find(name)
         digest = digest or self.digest_of(found)
-        if not self.has(digest):
+        if not self.has(digest) or digest not in self.blobs_of([found]):
             raise LookupError(f"{digest or name} is not stored on this node")
         return open(self._place(digest), "rb")
+
+    def blobs_of(self, names: Iterable[str]) -> set[str]:
+        """Return the digests of all blobs of these images."""
+        return set(self._reachable([self.digest_of(name) for name in names]))
+
+    def image_of(self, name: str) -> str:
+        """Return the digest of an image's configuration. Empty if the image is not stored. See :meth:`find`."""
+        return get(get(self._entries.get(self.find(name)), "annotations", dict), _CONFIG, str)
 
     def has(self, digest: str) -> bool:
         """Return whether a complete blob is stored. ``digest`` may be any text from a manifest, such as a path."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
 from controlplane.base.clock import Clock
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.archive import ArchivedImage, ArchiveError
-from node.images.attempts import NotPulledError, PullAttempts, tell_present
+from node.images.attempts import NotPulledError, PullAttempts, is_unanswered, never_pulled, tell_present
 from node.images.credentials import policy_of
-from node.images.peers import Peers
+from node.images.names import without_tag
+from node.images.peers import Peers, split_proof
+from node.images.permissions import ImagePermissions, ImageUser
 from node.images.pull import Puller
 from node.images.pulled import PulledImages
 from node.runtime.base import ContainerConfig, ImageError
@@ -27,6 +30,8 @@ _Wanted = tuple[str, tuple[bytes, ...], bool]
 _ALWAYS: Final = "Always"
 #: The time until an image that could not be unpacked is tried again.
 _RETRY_S: Final = 60.0
+#: The time until a registry is asked again whether the images of an earlier release are public.
+_CLASSIFY_S: Final = 600.0
 _CHUNK_BYTES: Final = 256 << 10
 ImageT = TypeVar("ImageT")
 
@@ -55,8 +60,16 @@ class RegistryImages(Generic[ImageT]):
         peers: Peers | None,
     ) -> None:
         self._pulled = PulledImages(folder)
+        self._permissions = ImagePermissions(folder / "permissions.json")
+        self._classifying: asyncio.Task[None] | None = None
         self._puller = Puller(
-            self._pulled, settings, clock=clock, threads=threads, is_stopping=is_stopping, peers=peers
+            self._pulled,
+            self._permissions,
+            settings,
+            clock=clock,
+            threads=threads,
+            is_stopping=is_stopping,
+            peers=peers,
         )
         self._attempts = PullAttempts(clock)
         self._clock = clock
@@ -67,15 +80,43 @@ class RegistryImages(Generic[ImageT]):
         self._pulls: dict[_Wanted, asyncio.Task[int]] = {}
         self._collecting = asyncio.Lock()
 
-    async def start(self) -> None:
-        """Load the images that earlier agents have pulled. Raises OSError."""
+    async def start(self, pods: Callable[[], Iterable[Pod]]) -> None:
+        """Load the images that earlier agents have pulled. ``pods`` reads the node's pods. Raises OSError."""
         await asyncio.to_thread(self._pulled.load)
+        await self._permissions.load(pods)
+        self._classifying = asyncio.create_task(self._classify(self._unclassified(self.names)))
+
+    def _unclassified(self, names: Iterable[str]) -> list[str]:
+        images = {name: self._pulled.image_of(name) for name in names}
+        return [name for name, image in images.items() if image and not self._permissions.knows(image)]
+
+    async def _classify(self, names: list[str]) -> None:
+        """Ask the registries which images of an earlier release all pods may use, before an outage prevents that."""
+        while names:
+            for name in names:
+                try:
+                    await self._ask_for_all_pods(name)
+                except (NotPulledError, OSError) as error:
+                    log.info("event=image_not_classified image=%s why=%r", name, str(error))
+            if names := self._unclassified(names):
+                await self._clock.sleep(_CLASSIFY_S)
+
+    async def _ask_for_all_pods(self, name: str) -> None:
+        if not (self._unclassified([name]) and await self._puller.can_pull(name)):
+            return
+        try:
+            await self._puller.pull(name, version=self._pulled.digest_of(name))
+        except NotPulledError as error:
+            if error.is_unreachable:
+                raise
+            await self._permissions.mark(self._pulled.image_of(name), ())
 
     async def close(self) -> None:
         """Cancel all pulls. The downloaded data stays, and the next agent uses it."""
-        for pull in self._pulls.values():
-            pull.cancel()
-        await asyncio.gather(*self._pulls.values(), return_exceptions=True)
+        tasks = [*self._pulls.values(), *filter(None, [self._classifying])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     @property
     def names(self) -> Mapping[str, str]:
@@ -83,8 +124,8 @@ class RegistryImages(Generic[ImageT]):
         return self._pulled.names
 
     async def ensure(self, name: str, full: str, uid: str, config: ContainerConfig) -> ImageT | None:
-        """Return an image, and pull it first if the container's policy requires a pull. None if the image is not stored
-        and the policy or the settings do not allow a pull.
+        """Return an image, and pull it first if the container's policy requires a pull, or if the pod may not use it
+        yet. None if the image is not stored and the policy or the settings do not allow a pull.
 
         Args:
             name: the name in the pod's specification.
@@ -92,7 +133,7 @@ class RegistryImages(Generic[ImageT]):
             uid: the UID of the pod.
 
         Raises:
-            ImageError: the pull failed, or the image cannot be unpacked.
+            ImageError: the pull failed, the pod may not use the image, or it cannot be unpacked.
         """
         policy = policy_of(name, config.container.imagePullPolicy)
         try:
@@ -101,22 +142,47 @@ class RegistryImages(Generic[ImageT]):
             if policy == _ALWAYS or not self._pulled.find(full):
                 raise ImageError("ErrImagePull", str(error)) from error
             may_pull = False
-        if self._pulled.find(full) and not (may_pull and policy == _ALWAYS):
+        credentials = await self._puller.credentials(full, config.pull_credentials)
+        user = ImageUser(without_tag(full), uid, config.pod.metadata.namespace, credentials)
+        stored = self._pulled.image_of(full)
+        is_allowed = bool(stored) and await self._permissions.allows(stored, user)
+        is_tolerated = bool(stored) and self._permissions.allows_without_registry(stored, user)
+        if stored and not (may_pull or is_allowed or is_tolerated):
+            raise never_pulled(name)
+        is_current = not may_pull or (is_allowed and (policy != _ALWAYS or "@" in full))
+        if stored and is_current:
             try:
-                image = await self._unpacked(full)
-            except (ArchiveError, OSError) as error:
+                return await self._present(name, full, uid, config)
+            except ImageError as error:
                 if not may_pull:
-                    raise ImageError("ErrImagePull", f'image "{name}": {error}') from error
+                    raise
                 log.warning("event=image-damaged image=%s why=%s", full, error)
-            else:
-                tell_present(name, config.tell)
-                return image
         if not may_pull:
             return None
+        try:
+            return await self._pulled_now(name, full, uid, config, may_copy=policy != _ALWAYS)
+        except ImageError as error:
+            if is_tolerated and policy != _ALWAYS and is_unanswered(error):
+                return await self._present(name, full, uid, config)
+            raise
+
+    async def _present(self, name: str, full: str, uid: str, config: ContainerConfig) -> ImageT:
+        """Give a stored image to a pod that may use it. Raises ImageError."""
+        self._permissions.give(self._pulled.image_of(full), uid)
+        try:
+            image = await self._unpacked(full)
+        except (ArchiveError, OSError) as error:
+            raise ImageError("ErrImagePull", f'image "{name}": {error}') from error
+        tell_present(name, config.tell)
+        return image
+
+    async def _pulled_now(self, name: str, full: str, uid: str, config: ContainerConfig, *, may_copy: bool) -> ImageT:
+        """Pull an image for a pod. Another node never replaces a stored image. Raises ImageError."""
         found: list[ImageT] = []
 
         async def pull() -> int:
-            size = await self._pull((full, tuple(config.pull_credentials), policy != _ALWAYS))
+            size = await self._pull((full, tuple(config.pull_credentials), may_copy and not self._pulled.find(full)))
+            self._permissions.give(self._pulled.image_of(full), uid)
             try:
                 found.append(await self._unpacked(full))
             except (ArchiveError, OSError) as error:
@@ -126,14 +192,17 @@ class RegistryImages(Generic[ImageT]):
         await self._attempts.run(uid, name, pull, config.tell)
         return found[0]
 
-    async def read(self, name: str, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
-        """Read a blob for another node. ``name`` is the full name of the image.
+    async def read(self, asked: str, digest: str, offset: int, node: str) -> AsyncGenerator[bytes, None]:
+        """Read a blob for another node. ``asked`` is the full name of the image, with the node's proof.
 
         If ``digest`` is empty, read the manifest or index that the name refers to.
 
         Raises:
-            LookupError: the blob is not stored.
+            LookupError: the blob is not stored, or the node may not have it.
         """
+        name, proof = split_proof(asked)
+        if not self._permissions.allows_copy(self._pulled.image_of(name), node, proof):
+            raise LookupError(f"{name} is not stored on this node, or needs other credentials")
         file = await asyncio.to_thread(self._pulled.open, name, digest)
         try:
             file.seek(offset)
@@ -152,6 +221,7 @@ class RegistryImages(Generic[ImageT]):
         async with self._collecting:
             if partial or self._pulled.has_garbage:
                 await asyncio.to_thread(self._pulled.collect, partial=partial)
+                await self._permissions.keep_only(set(self.names.values()))
 
     async def _pull(self, wanted: _Wanted) -> int:
         """Pull an image. Callers with the same argument share one pull, which continues if a caller is cancelled."""

@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.directories import remove_tree
-from controlplane.pb.k8s.core_v1_pb2 import Container
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.images.archive import ArchivedImage, ArchiveError, DiskRoom, get, open_archive
 from node.images.attempts import tell_present
 from node.images.credentials import policy_of
@@ -178,13 +178,14 @@ class ImageStore:
         self._running: dict[str, asyncio.Task[Any]] = {}
         self._is_closing = False
 
-    async def start(self) -> None:
-        """Load the images that earlier agents have unpacked, and remove incomplete or outdated ones. Raises OSError."""
+    async def start(self, pods: Callable[[], Iterable[Pod]] = list) -> None:
+        """Load the images that earlier agents have unpacked, and remove incomplete or outdated ones. ``pods`` reads the
+        pods that are on the node. Raises OSError."""
         self._images, left = await asyncio.to_thread(self._load)
         if left:
             self._share("left", partial(self._remove, left))
         if self._registry is not None:
-            await self._registry.start()
+            await self._registry.start(pods)
         self._used_s = dict.fromkeys(self._images, self._clock.monotonic())
 
     async def close(self) -> None:
@@ -313,11 +314,11 @@ class ImageStore:
         config = ContainerConfig("", 0, name, (), {}, container=Container(imagePullPolicy="Always"))
         return await self.ensure(name, "", config)
 
-    def read(self, name: str, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
-        """Read a blob of a pulled image for another node. Raises LookupError: the blob is not stored."""
+    def read(self, name: str, digest: str, offset: int, node: str) -> AsyncGenerator[bytes, None]:
+        """Read a blob of a pulled image for another node. See ``RegistryImages.read``. Raises LookupError."""
         if self._registry is None:
             raise LookupError(f"{name} is not stored on this node")
-        return self._registry.read(name, digest, offset)
+        return self._registry.read(name, digest, offset, node)
 
     async def remove(self, name: str, users: Mapping[str, str]) -> None:
         """Remove a name of an image. If the image has no other name, remove the image, too.

@@ -98,7 +98,7 @@ class AgentServer(AgentServicer):
         """
         Args:
             tls: the certificate of this node. If it is set, callers need the certificate of a replica or an
-                administrator. To copy images, the certificate of a node is enough.
+                administrator. To copy images, the certificate of a node is enough; see ``images.peers``.
             volumes: the persistent volumes of this node; None: there are none.
             images: the images that other nodes may copy; None: other nodes cannot copy images.
             replicas: ``host:port`` of the replicas that decide who may read metrics.
@@ -253,7 +253,9 @@ class AgentServer(AgentServicer):
             try:
                 if self._images is None:
                     raise LookupError("the container runtime manages the images of this node")
-                async with aclosing(self._images.read(request.name, request.digest, request.offset)) as parts:
+                caller = caller_of(context) if self._tls is not None else None
+                blob = self._images.read(request.name, request.digest, request.offset, caller.name if caller else "")
+                async with aclosing(blob) as parts:
                     async for data in parts:
                         await context.write(ImageChunk(data=data))
             except LookupError as error:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.pb.k8s.core_v1_pb2 import Container
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest
 from node.images.peers import PeerImage
 from node.images.store import Image, ImageStore
@@ -39,12 +40,17 @@ class Neighbour:
     def __init__(self, store: ImageStore) -> None:
         self.store = store
 
-    async def having(self, name: str) -> AsyncGenerator[PeerImage, None]:
-        yield PeerImage("n2", name, self)
+    async def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage, None]:
+        if image := await PeerImage.find("n2", name, self, marks, "n1"):
+            yield image
 
     async def Image(self, request: ImageRequest, timeout: float) -> AsyncGenerator[ImageChunk, None]:
-        async for data in self.store.read(request.name, request.digest, request.offset):
-            yield ImageChunk(data=data)
+        try:
+            async for data in self.store.read(request.name, request.digest, request.offset, "n1"):
+                yield ImageChunk(data=data)
+        except LookupError as error:
+            empty = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.NOT_FOUND, empty, empty, str(error)) from error
 
 
 class Node:
@@ -52,6 +58,9 @@ class Node:
 
     def __init__(self, folder: Path, peers: Neighbour | None = None) -> None:
         self.peers = peers
+        #: The pod that asks for images, and those that are on the node when an agent starts.
+        self.pod = Pod(metadata={"uid": "uid-a"})
+        self.saved_pods: list[Pod] = []
         self.files: Path | None = None
         self.folder = folder
         self.events: list[str] = []
@@ -72,7 +81,7 @@ class Node:
     async def restarted(self) -> ImageStore:
         await self.store.close()
         made = self.an_agent()
-        await made.start()
+        await made.start(lambda: self.saved_pods)
         return made
 
     def configure(self, mirrors: Mapping[str, Any], configs: Mapping[str, Any] | None = None) -> None:
@@ -81,9 +90,9 @@ class Node:
     async def ensure(self, name: str, policy: str = "", *secrets: bytes) -> Image:
         container = Container(imagePullPolicy=policy)
         config = ContainerConfig(
-            "main", 0, name, (), {}, container=container, pull_credentials=secrets, tell=lambda *said: self._tell(*said)
+            "main", 0, name, (), {}, pod=self.pod, container=container, pull_credentials=secrets, tell=self._tell
         )
-        return await self.store.ensure(name, "uid-a", config)
+        return await self.store.ensure(name, self.pod.metadata.uid, config)
 
     def _tell(self, _type: str, reason: str, message: str) -> None:
         self.events.append(f"{reason}: {message}")
