@@ -20,6 +20,7 @@ from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
+from controlplane.diagnosis.refused_pods import read_refusal_findings
 from controlplane.diagnosis.maintenance import LOCK_KEY, MaintenanceState
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.diagnosis.symptoms import agent_endpoints, symptom_of
@@ -285,6 +286,7 @@ async def _workload(
         nodes = await client.list(Node, serializable=True)
         pods = await client.list(Pod, serializable=True)
         of_ingresses = await read_ingress_findings(client)
+        of_refusals = await read_refusal_findings(client)
         of_cloud = await read_cloud_findings(client)
         # This read needs a majority.
         backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
@@ -294,7 +296,7 @@ async def _workload(
     finally:
         await client.close()
     found = _summary(nodes.items, pods.items, local, is_current=has_leader)
-    return replace(found, findings=[*found.findings, *of_ingresses, *of_cloud], backups=backed_up)
+    return replace(found, findings=[*found.findings, *of_refusals, *of_ingresses, *of_cloud], backups=backed_up)
 
 
 def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | None, *, is_current: bool) -> _Workload:

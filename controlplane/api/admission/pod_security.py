@@ -39,7 +39,7 @@ from controlplane.kube.objects import BACKUP_HOOK, MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
-__all__ = ["ENFORCE_LABEL", "PodSecurity", "refused_by_default"]
+__all__ = ["ENFORCE_LABEL", "PodSecurity", "allowing_command", "refused_by_default"]
 
 _audit = logging.getLogger("quarterdeck.audit")
 
@@ -106,6 +106,11 @@ def refused_by_default(namespace: Namespace, pod: Any) -> list[str]:
         return []
     policy = policies_of(_with_default(meta.name, meta.labels), FieldErrors()).enforce
     return [one.reason for one in policy.violations(pod.metadata.annotations, pod.spec)]
+
+
+def allowing_command(namespace: str) -> str:
+    """Return the command that allows all pods in a namespace without the label."""
+    return f"kubectl label namespace {namespace} {ENFORCE_LABEL}={_PRIVILEGED}"
 
 
 class PodSecurity:
@@ -257,8 +262,7 @@ def _with_default(namespace: str, labels: Mapping[str, str]) -> Mapping[str, str
 
 def _advice(namespace: str, labels: Mapping[str, str]) -> str:
     """Name the command that allows all pods in a namespace, and its price."""
-    overwrite = " --overwrite" if ENFORCE_LABEL in labels else ""
-    command = f"kubectl label{overwrite} namespace {namespace} {ENFORCE_LABEL}={_PRIVILEGED}"
+    command = allowing_command(namespace) + " --overwrite" * (ENFORCE_LABEL in labels)
     return f"To let the namespace's users control the nodes with such pods, an administrator can run: {command}"
 
 
