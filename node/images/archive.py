@@ -43,6 +43,7 @@ else:
 __all__ = [
     "BROKEN",
     "DIGEST",
+    "SETTINGS",
     "Archive",
     "ArchiveError",
     "ArchivedImage",
@@ -66,6 +67,8 @@ _BYTES_MAX: Final = 64 << 30
 _FREE_BYTES_MIN: Final = 256 << 20
 _LOOK_BYTES: Final = 64 << 20
 _IMAGES_MAX: Final = 1_000
+#: The settings of an image that affect its containers.
+SETTINGS: Final = ("Cmd", "Entrypoint", "Env", "StopSignal", "User", "Volumes", "WorkingDir")
 _LAYERS_MAX: Final = 500
 _INDEXES_MAX: Final = 4
 _LINKS_MAX: Final = 4
@@ -486,7 +489,19 @@ def _image(data: bytes, layers: list[str], names: frozenset[str]) -> ArchivedIma
         raise ArchiveError(f"it has more than {_LAYERS_MAX} layers")
     platform = platform_of(value)
     digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
-    return ArchivedImage(names, digest, platform, get(value, "config", dict), tuple(zip(layers, digests, strict=True)))
+    return ArchivedImage(names, digest, platform, _settings(value), tuple(zip(layers, digests, strict=True)))
+
+
+def _settings(configuration: Any) -> dict[str, Any]:
+    """Return the settings for containers with their usual keys. As in Go, keys ignore case, and the last one wins."""
+    usual = {name.casefold(): name for name in SETTINGS}
+    settings: dict[str, Any] = {}
+    for key, part in configuration.items() if isinstance(configuration, dict) else ():
+        if key.casefold() == "config" and part is not None:
+            if not isinstance(part, dict):
+                raise ArchiveError(f"{key} in its configuration must be an object")
+            settings |= {usual.get(name.casefold(), name): value for name, value in part.items() if value is not None}
+    return settings
 
 
 def _told_apart(images: list[ArchivedImage]) -> list[ArchivedImage]:

@@ -13,11 +13,10 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.accounts import ImageAccount, parse_accounts, parse_groups, parse_id
-from node.images.archive import get
 from node.images.store import Image
 from node.images.unpack import resolve_inside
 from node.runtime.base import ContainerConfig, CreateError, Mount
@@ -25,6 +24,8 @@ from node.runtime.cri.messages import check_user
 from node.runtime.signals import stop_signal_name
 
 __all__ = ["ImageUser", "declared_volumes", "of_image", "switched_user"]
+
+T = TypeVar("T")
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _FILE_BYTES_MAX: Final = 1 << 20
@@ -74,10 +75,10 @@ def of_image(config: ContainerConfig, image: Image) -> tuple[ContainerConfig, Im
         config,
         argv=argv,
         env={"PATH": _PATH, **given, **config.env, "HOME": config.env.get("HOME", given.get("HOME", "")) or user.home},
-        working_dir=config.working_dir or get(settings, "WorkingDir", str) or "/",
+        working_dir=config.working_dir or _setting(settings, "WorkingDir", str) or "/",
         links={},
         mounts=[_placed(mount, image.root) for mount in config.mounts],
-        stop_signal=stop_signal_name(container.lifecycle.stopSignal or get(settings, "StopSignal", str)),
+        stop_signal=stop_signal_name(container.lifecycle.stopSignal or _setting(settings, "StopSignal", str)),
         run_as=(),
     )
     return completed, user
@@ -87,7 +88,7 @@ def declared_volumes(config: ContainerConfig, image: Image) -> list[str]:
     """Return the directories that an image declares with ``VOLUME``, except for those in the pod's own volumes.
     ``config`` is a result of :func:`of_image`."""
     found = set()
-    for path in get(image.settings, "Volumes", dict):
+    for path in _setting(image.settings, "Volumes", dict):
         try:
             place = resolve_inside(str(image.root), path)
         except (OSError, ValueError):  # a loop of links, or a NUL character
@@ -159,8 +160,24 @@ def _located(config: ContainerConfig, image: Image, path: str) -> tuple[Path, st
     return mount.source, f"{mount.inside}/{Path(path).relative_to(mount.path)}"
 
 
+def _setting(settings: Mapping[str, Any], key: str, kind: type[T]) -> T:
+    """Return a setting of an image as containerd reads it. An earlier release may have stored its key in any case.
+
+    Raises:
+        CreateError: the value has another type. To skip it could make the container root.
+    """
+    found = kind()
+    for name, value in settings.items():
+        if name.casefold() == key.casefold() and value is not None:
+            if not isinstance(value, kind):
+                why = f"{name} in the image's configuration has the wrong type; build the image again"
+                raise CreateError("CreateContainerError", why)
+            found = value
+    return found
+
+
 def _texts(settings: Mapping[str, Any], key: str) -> tuple[str, ...]:
-    return tuple(one for one in get(settings, key, list) if isinstance(one, str))
+    return tuple(one for one in _setting(settings, key, list) if isinstance(one, str))
 
 
 def _placed(mount: Mount, root: Path) -> Mount:
@@ -170,7 +187,7 @@ def _placed(mount: Mount, root: Path) -> Mount:
 
 
 def _user(config: ContainerConfig, image: Image) -> ImageUser:
-    wanted, _, group = get(image.settings, "User", str).partition(":")
+    wanted, _, group = _setting(image.settings, "User", str).partition(":")
     accounts = _accounts(image)
     groups = parse_groups(_read(image.root, "/etc/group", _FILE_BYTES_MAX))
     account = _account_of(wanted, accounts)
