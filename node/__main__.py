@@ -171,7 +171,8 @@ async def _serve(config: AgentConfig) -> None:
 # Until its upgrade, a running `qd server` of 0.9.0 restarts the installed agent with this flag.
 @click.option("--private-metrics", is_flag=True, hidden=True, expose_value=False)
 @click.option("--format-blank-devices", is_flag=True, help="Format the block device of a local volume if it is blank.")
-@click.option("--strict-pods", is_flag=True, help="Enforce a kubelet's rules for sysctls, limits and token files.")
+# Until `qd upgrade` restarts it, a `qd server` of 0.9.0 passes this flag to the newly installed agent.
+@click.option("--strict-pods", is_flag=True, hidden=True, expose_value=False)
 @click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
 @click.option(
     "--start-alone/--no-start-alone",
@@ -286,7 +287,6 @@ def main(
     discover: bool,
     start_alone: bool,
     format_blank_devices: bool,
-    strict_pods: bool,
     allowed_unsafe_sysctls: str,
     shutdown_grace_s: float,
     shutdown_grace_by_priority: str,
@@ -342,7 +342,6 @@ def main(
             dns_address=dns_address,
             discover=discover,
             start_alone=start_alone,
-            strict_pods=strict_pods,
             format_blank_devices=format_blank_devices,
             allowed_sysctls=tuple(allowed_unsafe_sysctls.replace(",", " ").split()),
             shutdown_grace_s=shutdown_grace_s,

@@ -152,7 +152,6 @@ class Agent:
             reserved=config.reserved,
             pod_logs=config.collected_logs,
             log_bytes_max=config.log_bytes_max,
-            limits_pods=config.strict_pods,
         )
         self._image_server: ImageServer | None = None
         if images is not None:
@@ -183,8 +182,8 @@ class Agent:
             keeps_memory="memory" in config.reserved,
             formats_devices=config.format_blank_devices,
             features=lambda: features_of(self.runtime),
-            is_strict=config.strict_pods,
         )
+        self._lacking = configs.lacking
         deps = WorkerDeps(
             runtime=self.runtime,
             configs=configs,
@@ -211,7 +210,6 @@ class Agent:
             allocatable=lambda: resources_of(config),
             read_node=lambda: self._client.get(Node, config.name),
             allowed_sysctls=config.allowed_sysctls,
-            is_strict=config.strict_pods,
         )
         address_of = self.runtime.address_of if isinstance(self.runtime, CriRuntime) else None
         self._lone_start = LoneStart(
@@ -313,7 +311,13 @@ class Agent:
     # -- called by the session ------------------------------------------------------------------------------------
 
     def hello(self) -> Hello:
-        node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
+        node = node_object(
+            self._config,
+            self.runtime,
+            agent_port=self._server.port,
+            pressures=self.pressures(),
+            lacking=self._lacking(),
+        )
         node.metadata.annotations[AGENT_HTTP_PORT] = str(self._node_http.port)
         node.metadata.annotations[PROXY_ANNOTATION] = "true" if self._config.proxy else "false"
         node.metadata.annotations.update(self._network.annotations)
@@ -406,6 +410,8 @@ class Agent:
                     return
                 await self._network.open_dns()  # first, because containers get its address when they start
                 await asyncio.to_thread(self._static.look)
+                if isinstance(self.runtime, ProcessRuntime):
+                    await self.runtime.find_features(is_routed=bool(self._config.pod_network))
                 await self.pods.adopt()
                 self.pods.set_static(self._static)
                 metrics.NODE_NAME.labels(self._config.name).set(1)

@@ -21,6 +21,7 @@ from node.runtime.base import ContainerRuntimeError, Runtime
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
 from node.storage.device_volumes import release_devices
+from node.storage.shared_memory_volumes import release_shared_memory
 
 __all__ = ["remove_pods"]
 
@@ -47,6 +48,7 @@ async def remove_pods(runtime: Runtime, layout: Layout) -> None:
         await asyncio.gather(*(runtime.stop_container(one.id, _GRACE_S) for one in containers))
         for uid in uids:
             await release_devices(layout, uid)
+            release_shared_memory(layout, uid)
             await runtime.remove_pod_sandbox(uid)
     finally:
         with keep_cancellation():

@@ -79,7 +79,6 @@ class AgentConfig:
         dns_address: the address of this node's DNS server for pods with their own network; empty: ``host_ip``.
         discover: also use replicas that other replicas announce, not only ``endpoints``.
         start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
-        strict_pods: apply the kubelet's rules for sysctls, limits and tokens that can break pods of earlier releases.
         allowed_sysctls: the unsafe sysctls that pods may set, as names or patterns with ``*``.
         format_blank_devices: create a file system on the block device of a ``local`` volume if it is blank.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
@@ -141,7 +140,6 @@ class AgentConfig:
     start_alone: bool = True
     kubelet_port: int | None = None
     reset_after_s: float = PULSE_DEAD_S
-    strict_pods: bool = False
     allowed_sysctls: tuple[str, ...] = ()
     format_blank_devices: bool = False
 

@@ -16,6 +16,7 @@ from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import REMOVAL_TAINT, node_is_ready, pod_is_finished
 from controlplane.kube.pod_amounts import amounts, of_pod
+from controlplane.kube.protections import demands_of, unmet
 from controlplane.kube.volumes import LOCAL_PROVISIONER, claims_of, class_of, volume_allows
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 
@@ -74,7 +75,7 @@ def needs_kubelet(pod: Pod, storage: StorageObjects) -> bool:
         )
         if unsupported_in_claim(claim, storage_class) if volume is None else unsupported_in_volume(volume):
             return True
-    return bool(unsupported_in_pod(pod.spec))
+    return bool(unsupported_in_pod(pod.spec) or unmet(demands_of(pod.metadata.annotations, pod.spec)))
 
 
 def nodes_with_data(volumes: Iterable[PersistentVolume], nodes: Mapping[str, Node]) -> frozenset[str]:

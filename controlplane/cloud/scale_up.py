@@ -147,7 +147,8 @@ class ScaleUp:
         for daemon_set in view.daemon_sets:
             pod = daemonset_decide.new_pod(daemon_set, name, "", "new")
             pod.metadata.uid = f"{daemon_set.metadata.uid}/{name}"
-            if daemon_set.metadata.uid not in present and daemonset_decide.fits(pod.spec, node)[0]:
+            is_wanted, _ = daemonset_decide.fits(pod.spec, node, pod.metadata.annotations)
+            if is_wanted and daemon_set.metadata.uid not in present:
                 daemons.append(pod)
         view.simulation.place(daemons, preempts=False)
 

@@ -2,7 +2,8 @@
 
 The API stores every field of Kubernetes, because a kubelet can run the pod. The scheduler, the DaemonSet controller and
 the node groups use this module to keep such a pod away from our agents. An agent uses it to refuse the pod, because the
-pod would not behave as its author expects. Fields that a pod can do without are in ``node.kubelet.ignored_fields``.
+pod would not behave as its author expects. Fields that restrict a pod are in ``protections``, and those that it can
+do without in ``node.kubelet.ignored_fields``.
 
 Each check returns the first unsupported field, in words that can follow "does not support", or an empty string.
 """
@@ -31,7 +32,7 @@ __all__ = [
     "unsupported_in_volume",
 ]
 
-#: The ``status.declaredFeatures`` of an agent's Node, sorted. Agents up to 0.7.0 declare none.
+#: The ``status.declaredFeatures`` of an agent's Node, besides its protections. Agents up to 0.7.0 declare none.
 DECLARED_FEATURES: Final = (
     "InPlacePodLevelResourcesVerticalScaling",
     "InPlacePodVerticalScalingInitContainers",

@@ -19,6 +19,7 @@ from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
 from controlplane.kube.objects import queue_key
 from controlplane.kube.pod_moves import MOVES_TO
+from controlplane.kube.protections import demands_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.scheduler.nodesets import draw
 from controlplane.scheduler.plugins import PLUGINS
@@ -78,7 +79,9 @@ class Candidate:
 
 def _class_key(pod: Pod, facts: PodFacts, claims: ClaimNeeds) -> tuple[Hashable, ...]:
     spec = pod.spec
-    pending = PendingPod(spec, facts, claims, as_key(spec.tolerations), pod.metadata.annotations.get(MOVES_TO, ""))
+    annotations = pod.metadata.annotations
+    demands = tuple(demands_of(annotations, spec))
+    pending = PendingPod(spec, facts, claims, as_key(spec.tolerations), annotations.get(MOVES_TO, ""), demands)
     return tuple([plugin.pod_key(pending) for plugin in PLUGINS])
 
 

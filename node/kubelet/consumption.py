@@ -18,7 +18,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import mounted_devices
+from controlplane.base.directories import disk_bytes, mounted_devices
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.pod_worker import PodWorker
 from node.layout import Layout
@@ -131,6 +131,8 @@ class Consumption:
                 if os.path.ismount(directory):
                     found = os.statvfs(directory)
                     used += (found.f_blocks - found.f_bfree) * found.f_frsize
+                elif directory.is_symlink():
+                    used += disk_bytes(directory)
         return used
 
     def _disk_of(

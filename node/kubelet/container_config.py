@@ -14,11 +14,12 @@ from typing import Final, Literal
 
 from controlplane.base.clock import Clock
 from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.protections import Protection
 from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.dns.pod_names import PodNames, hostname_of
 from node.kubelet.api_variables import ApiVariables
-from node.kubelet.ignored_fields import PodEnvironment, ignored_fields
+from node.kubelet.ignored_fields import ignored_fields
 from node.kubelet.service_links import ServiceLinks
 from node.layout import Layout
 from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env, config_maps_of, expand, secrets_of
@@ -29,10 +30,11 @@ from node.runtime.base import (
     ContainerConfig,
     ContainerRuntimeError,
     CreateError,
+    Mount,
     RuntimeFeatures,
 )
-from node.runtime.seccomp import library as libseccomp
 from node.storage.pod_sources import NotNowError, PodSources, SharedSources
+from node.storage.shared_memory_volumes import has_shared_memory, make_in_shared_memory
 from node.storage.volumes import PodVolumes, VolumeError
 
 __all__ = ["OPEN_FILES_ANNOTATION", "ContainerConfigs", "user_of"]
@@ -60,7 +62,6 @@ class ContainerConfigs:
         in_memory: bool = False,
         keeps_memory: bool = False,
         features: Callable[[], RuntimeFeatures] = RuntimeFeatures,
-        is_strict: bool = False,
         formats_devices: bool = False,
     ) -> None:
         """
@@ -69,13 +70,11 @@ class ContainerConfigs:
             api, links: provide the variables of the API and of other Services; None: pods do not get these variables.
             names: creates the files by which pods resolve names; None: pods do not get these files.
             images: all containers use the files and users of their images, not those of this machine.
-            in_memory: volumes with the medium ``Memory`` are in memory. Otherwise they are on the disk.
+            in_memory: volumes with the medium ``Memory`` get a tmpfs. Otherwise they are in /dev/shm if possible.
             keeps_memory: such volumes must leave memory for the machine.
             features: returns the features of the runtime.
-            is_strict: ``--strict-pods``.
             formats_devices: ``--format-blank-devices``.
         """
-        self._is_strict = is_strict
         self._features = features
         self._allocatable = allocatable
         self._api = api
@@ -88,6 +87,7 @@ class ContainerConfigs:
         )
         self._images = images
         self._in_memory = in_memory
+        self._uses_shared_memory = not in_memory and has_shared_memory()
         self._node_name = node_name
         self._host_ip = host_ip
 
@@ -108,6 +108,8 @@ class ContainerConfigs:
         facts = self._facts(pod, ip, {**api, **links}, has_image=has_image)
         run_as = () if has_image else user_of(pod, container, os.geteuid(), os.getegid())
         try:
+            if self._uses_shared_memory:
+                make_in_shared_memory(self._layout, pod)
             await self._volumes.make(pod, facts)
             config_maps = {one: await self._sources.config_map(pod, one) for one in sorted(config_maps_of(container))}
             secrets = {one: await self._sources.secret(pod, one) for one in sorted(secrets_of(container))}
@@ -123,6 +125,11 @@ class ContainerConfigs:
         if not self._images and any(one.is_device and one.read_only for one in mounts):
             # A read-only mount does not prevent writes to a device.
             raise VolumeError("a readOnly claim in volumeDevices needs an agent with --runtime cri")
+        mounts = _with_options(mounts, container)
+        for one in mounts:
+            if one.options and Protection.MOUNT_OPTIONS in self.lacking():
+                needs = Protection.MOUNT_OPTIONS.needs
+                raise VolumeError(f"the mount options {','.join(one.options)} of {one.path} need {needs}")
         if not self._has_recursive_mounts(pod):
             mounts = [replace(one, recursive=False) for one in mounts]
         argv = tuple(expand(part, env) for part in (*container.command, *container.args))
@@ -161,20 +168,20 @@ class ContainerConfigs:
         )
 
     def ignored_fields(self, pod: Pod) -> list[str]:
-        """Return the fields of a pod that have no effect on this node. The pod must have its sandbox."""
+        """Return the fields of a pod that have no effect on this node."""
         if unsupported_in_pod(pod.spec):
             return []  # the pod does not run at all
-        own_network = self._images or self._layout.pod_network(pod.metadata.uid).exists()
-        seccomp = self._images or libseccomp.is_available()
-        environment = PodEnvironment(
-            cri=self._images,
-            own_network=own_network,
-            memory_volumes=self._in_memory,
-            seccomp=seccomp,
-            groups_policy=self._features().groups_policy,
-            recursive_mounts=self._has_recursive_mounts(pod),
-        )
-        return ignored_fields(pod.spec, environment)
+        return ignored_fields(pod.spec, has_cri=self._images)
+
+    def lacking(self) -> Mapping[Protection, str]:
+        """Return the protections that this node cannot enforce, each with its cause if that is known."""
+        features = self._features()
+        supported = {
+            Protection.STRICT_GROUPS: features.groups_policy,
+            Protection.RECURSIVE_MOUNTS: features.recursive_read_only,
+            Protection.MEMORY_VOLUMES: self._in_memory or self._uses_shared_memory,
+        }
+        return {**{one: "" for one, is_supported in supported.items() if not is_supported}, **features.lacking}
 
     def _has_recursive_mounts(self, pod: Pod) -> bool:
         return self._features().recursive_read_only and not pod.spec.runtimeClassName
@@ -221,9 +228,15 @@ class ContainerConfigs:
             path="" if has_image else os.environ.get("PATH", os.defpath),
             allocatable=self._allocatable(),
             api=api,
-            is_strict=self._is_strict,
             hostname=hostname_of(pod) or os.uname().nodename,
         )
+
+
+def _with_options(mounts: list[Mount], container: Container) -> list[Mount]:
+    """Add the ``bindMountOptions`` of a container to its mounts, which begin with those of ``volumeMounts``."""
+    pairs = zip(mounts, container.volumeMounts, strict=False)
+    restricted = [replace(mount, options=(*mount.options, *asked.bindMountOptions)) for mount, asked in pairs]
+    return [*restricted, *mounts[len(restricted) :]]
 
 
 def user_of(pod: Pod, container: Container, agent_uid: int, agent_gid: int) -> tuple[int, ...]:

@@ -301,6 +301,7 @@ class ContainerWorker:
         async def create() -> None:
             pod, container = scope.pod, self.container
             deps.runtime.check_image(container.image)
+            scope.check_protections(container.name)
             self._check_target()
             await scope.make_sandbox()
             config = replace(await deps.configs.make(pod, container, scope.ip, attempt), tell=scope.tell)

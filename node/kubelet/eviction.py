@@ -47,6 +47,7 @@ from node.rules.reconcile import grace_s_of
 from node.rules.reserves import ReserveRule
 from node.runtime.base import ContainerRuntimeError, Runtime
 from node.storage.memory_volumes import release_memory
+from node.storage.shared_memory_volumes import release_shared_memory
 
 __all__ = ["Evictions", "observe"]
 
@@ -210,7 +211,7 @@ class Evictions:
             began_s = self._clock.monotonic()
             for worker in list(self._pods.workers.values()):
                 spec = worker.pod.spec
-                counted = (*spec.initContainers, *spec.containers) if self._pods.is_strict else spec.containers
+                counted = (*spec.initContainers, *spec.containers)
                 limited = {one.name for one in counted if "ephemeral-storage" in one.resources.limits}
                 if limited and worker.running and not worker.observed.stopping:
                     used, total = await self._walk(worker)
@@ -223,7 +224,7 @@ class Evictions:
     async def _walk(self, worker: PodWorker) -> tuple[dict[str, int], int]:
         """Return the bytes that each container of a pod has written, and all bytes of the pod on the disk."""
         used, total = await asyncio.to_thread(_written, self._layout, worker)
-        for name in filter(worker.is_running, used) if self._layer_bytes and self._pods.is_strict else ():
+        for name in filter(worker.is_running, used) if self._layer_bytes else ():
             try:
                 size = await self._layer_bytes(worker.container_id(name))
             except ContainerRuntimeError as error:
@@ -284,6 +285,7 @@ def _remove_written(layout: Layout, worker: PodWorker) -> None:
     uid = worker.uid
     try:
         release_memory(layout, worker.pod)
+        release_shared_memory(layout, worker.uid)
     except OSError as error:
         log.warning("event=memory-not-released pod=%s why=%s", uid, error)
     spec = worker.pod.spec

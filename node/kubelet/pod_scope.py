@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
 from controlplane.base.clock import Clock
+from controlplane.kube.protections import demands_of, unmet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node import metrics
 from node.kubelet.container_config import ContainerConfigs
@@ -18,7 +19,7 @@ from node.kubelet.hooks import HttpGetter
 from node.kubelet.pod_status import ContainerView, usual_waiting_reason
 from node.kubelet.probes import Prober
 from node.rules.environment import ContainerConfigError
-from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, ImageError, Runtime
+from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerRuntimeError, ImageError, Runtime
 from node.runtime.log_watcher import LogWatcher
 from node.storage.volumes import VolumeError
 
@@ -44,7 +45,7 @@ class HookProber(Prober, HttpGetter, Protocol):
 @dataclass(frozen=True, slots=True)
 class WorkerDeps:
     """The services that all workers of a node share. ``ignored_fields`` returns the fields of a pod that have no effect
-    on this node; the pod must have its sandbox. ``leave_endpoints`` is ``EndpointRemoval.wait``, or None if the node
+    on this node. ``leave_endpoints`` is ``EndpointRemoval.wait``, or None if the node
     serves no traffic."""
 
     runtime: Runtime
@@ -72,6 +73,8 @@ class PodScope:
         confirmed: is set after a replica has confirmed that the pod still belongs to this node. Containers may start
             only after that.
         pulled_s: the seconds from the start of the first image pull to the end of the last one.
+        predates_checks: an agent of 0.9.0 or earlier has started the pod, perhaps without protections that it asks for.
+            An upgrade must not stop it, so its containers may restart without them.
     """
 
     pod: Pod
@@ -82,6 +85,7 @@ class PodScope:
     confirmed: asyncio.Event = field(default_factory=asyncio.Event)
     pulled_s: float = 0.0
     restart_all: Callable[[], None] = lambda: None
+    predates_checks: bool = False
     _pull_began_s: float | None = None
 
     @property
@@ -100,6 +104,21 @@ class PodScope:
         elif reason == "Pulled" and self._pull_began_s is not None:
             self.pulled_s = now_s - self._pull_began_s
         self.event(event_type, reason, message)
+
+    def check_protections(self, container: str = "") -> None:
+        """Raise ContainerRuntimeError if the node cannot enforce what the pod asks for. The demands of an ephemeral
+        container hold up only that ``container``."""
+        debuggers = [one.ephemeralContainerCommon.name for one in self.pod.spec.ephemeralContainers]
+        lacking = self.deps.configs.lacking()
+        for demand in unmet(demands_of(self.pod.metadata.annotations, self.pod.spec), lacking):
+            match demand.path:
+                case ("spec", "ephemeralContainers", int(index), *_):
+                    applies = debuggers[index] == container
+                case _:
+                    applies = not self.predates_checks
+            if applies:
+                cause = f". On this node, {why}" if (why := lacking.get(demand.protection)) else ""
+                raise ContainerRuntimeError(NOT_ENFORCED, f"this node cannot enforce {demand.refusal}{cause}")
 
     async def call(self, operation: str, work: Awaitable[T]) -> T:
         """Wait for a call of the container runtime, and measure it."""

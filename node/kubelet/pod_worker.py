@@ -30,6 +30,7 @@ from typing import Any
 from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import run_until_first
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
+from controlplane.kube.protections import demands_of, unmet
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from controlplane.pb.k8s.meta_v1_pb2 import Time
 from node import metrics
@@ -120,12 +121,13 @@ class PodWorker:
         node. ``node.alone`` also confirms the pods for which that does no harm."""
         self._scope.confirmed.set()
 
-    def begin(self, stops: Mapping[str, Any] | None = None) -> None:
+    def begin(self, stops: Mapping[str, Any] | None = None, *, is_checked: bool = True) -> None:
         """Start to work. Adopt the containers that the runtime already has, and the :attr:`stops` of an earlier
-        agent."""
+        agent. ``is_checked``: the agent that has accepted the pod refuses what it cannot enforce."""
         stops = stops or {}
         self._add_ephemeral()
         self._adopt({*self._init, *self._main, *self._ephemeral}, stops.get("runs"))
+        self._scope.predates_checks = not is_checked and self._has_run
         status = self.pod.status
         if status.phase == "Failed" and status.reason:
             # An earlier agent of this node has ended the pod for good.
@@ -391,6 +393,8 @@ class PodWorker:
         self._has_sandbox = True
         if not self._has_run:
             self._report_ignored(lambda path: not path.startswith("spec.ephemeralContainers["))
+        elif self._scope.predates_checks:
+            self._report_unprotected()
         self._run_ephemeral()
         clock, backoff = self._deps.clock, RestartBackoff()
         while True:
@@ -443,6 +447,8 @@ class PodWorker:
         meta = self.pod.metadata
         if (why := why_hostname_invalid(self.pod)) and not self._has_run:  # earlier releases started such pods
             raise ContainerRuntimeError(NO_SANDBOX, why)
+        if not self._has_run:
+            self._scope.check_protections()
         ip = await self._scope.call(
             "run_podsandbox",
             self._deps.runtime.run_pod_sandbox(
@@ -454,6 +460,7 @@ class PodWorker:
                     ip=self.ip,
                     pod=self.pod,
                     find_handler=partial(self._deps.configs.find_handler, self.pod),
+                    predates_checks=self._scope.predates_checks,
                 )
             ),
         )
@@ -499,6 +506,12 @@ class PodWorker:
     def _report_ignored(self, is_new: Callable[[str], bool]) -> None:
         if ignored := ", ".join(filter(is_new, self._deps.ignored_fields(self.pod))):
             self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {ignored}")
+
+    def _report_unprotected(self) -> None:
+        demands = unmet(demands_of(self.pod.metadata.annotations, self.pod.spec), self._deps.configs.lacking())
+        if fields := ", ".join(one.field for one in demands):
+            message = f"An earlier release has started the pod without {fields}. This node will refuse its replacement"
+            self._scope.event("Warning", "FieldsIgnored", message)
 
     async def _run_once(self, worker: ContainerWorker) -> None:
         try:

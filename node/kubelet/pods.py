@@ -35,6 +35,7 @@ from node.storage.device_volumes import release_devices
 from node.storage.leftovers import release_storage
 from node.storage.memory_volumes import release_memory
 from node.storage.nfs_volumes import release_nfs
+from node.storage.shared_memory_volumes import release_shared_memory
 from node.storage.volumes import oversized
 
 __all__ = ["NodePods"]
@@ -66,7 +67,6 @@ class NodePods:
         read_node: reads the node's object, for pods that no scheduler has checked. Raises StatusError. None: the
             labels and extended resources in that object are not checked.
         allowed_sysctls: the unsafe sysctls that pods may set.
-        is_strict: ``--strict-pods``. Without it, a pod with another unsafe sysctl only gets a warning.
     """
 
     def __init__(
@@ -80,10 +80,8 @@ class NodePods:
         allocatable: Callable[[], Mapping[str, str]] = dict,
         read_node: Callable[[], Awaitable[Node]] | None = None,
         allowed_sysctls: Sequence[str] = (),
-        is_strict: bool = False,
     ) -> None:
         self._allowed_sysctls = allowed_sysctls
-        self.is_strict = is_strict
         self._layout = layout
         self._deps = deps
         self._ips = ips
@@ -126,7 +124,7 @@ class NodePods:
             ip = str(facts.get("ip", ""))
             self._ips.hold(uid, ip)
             self._saved_stops[uid] = read_json(self._layout.pod_stops(uid)) or {}
-            self._begin(pod, ip, int(facts.get("accepted_at_ms", 0)))
+            self._begin(pod, ip, int(facts.get("accepted_at_ms", 0)), is_checked="is_checked" in facts)
         if self.workers:
             log.info("pods of the previous agent continue pods=%d", len(self.workers))
 
@@ -295,6 +293,7 @@ class NodePods:
             if worker.phase in _OVER and not worker.running:
                 try:
                     release_memory(self._layout, worker.pod)
+                    release_shared_memory(self._layout, worker.uid)
                     async with asyncio.timeout(_UNMOUNT_S):
                         await release_devices(self._layout, worker.uid)
                 except OSError as error:
@@ -381,7 +380,7 @@ class NodePods:
             self._layout.make_pod(uid)
             ip = self._deps.host_ip if pod.spec.hostNetwork else self._ips.allocate(uid)
             self._save(pod)
-            write_json(self._layout.pod_facts(uid), {"ip": ip, "accepted_at_ms": now_ms})
+            write_json(self._layout.pod_facts(uid), {"ip": ip, "accepted_at_ms": now_ms, "is_checked": True})
         except UnsafeNameError as error:
             log.error("pod refused pod=%s/%s why=%s", pod.metadata.namespace, pod.metadata.name, error)
             return
@@ -403,12 +402,10 @@ class NodePods:
         self.workers[uid].confirm()
 
     def _check_sysctls(self, pod: Pod) -> Rejection | None:
-        if names := ", ".join(unsafe_sysctls(pod, self._allowed_sysctls)):
-            why = f"the agent's --allowed-unsafe-sysctls lacks {names}"
-            if self.is_strict and not pod.status.HasField("startTime"):
-                return Rejection("SysctlForbidden", f"forbidden sysctl: {why}")
-            self._deps.events.event(pod, "Warning", "UnsafeSysctl", f"--strict-pods would reject this pod: {why}")
-        return None
+        names = ", ".join(unsafe_sysctls(pod, self._allowed_sysctls))
+        if not names or pod.status.HasField("startTime"):
+            return None
+        return Rejection("SysctlForbidden", f"forbidden sysctl: the agent's --allowed-unsafe-sysctls lacks {names}")
 
     def _allocate(self) -> None:
         """Allocate the desired sizes for which the node has room: by priority, then Guaranteed pods first, and then in
@@ -428,10 +425,10 @@ class NodePods:
             elif worker.defer_resize(shortage):
                 self._keep(worker)
 
-    def _begin(self, pod: Pod, ip: str, accepted_at_ms: int) -> None:
+    def _begin(self, pod: Pod, ip: str, accepted_at_ms: int, *, is_checked: bool = True) -> None:
         worker = PodWorker(pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change)
         self.workers[pod.metadata.uid] = worker
-        worker.begin(self._saved_stops.get(worker.uid))
+        worker.begin(self._saved_stops.get(worker.uid), is_checked=is_checked)
         self._on_change(pod.metadata.uid)
 
     def _update(self, pod: Pod) -> None:
@@ -541,6 +538,7 @@ class NodePods:
         try:
             await self._stop_containers(uid)
             await release_devices(self._layout, uid)  # first, because after a crash only the pod's directory names it
+            release_shared_memory(self._layout, uid)
             await runtime.remove_pod_sandbox(uid)
             release_nfs(self._layout, uid)
         except (ContainerRuntimeError, OSError) as error:

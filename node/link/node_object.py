@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +14,7 @@ import psutil
 from controlplane.base.process import version
 from controlplane.kube.agent_support import DECLARED_FEATURES
 from controlplane.kube.objects import SHUTTING_DOWN
+from controlplane.kube.protections import Protection, declared
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Taint
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.config import AgentConfig
@@ -25,9 +26,16 @@ __all__ = ["node_object", "resources_of", "why_not_ready"]
 _PODS_MAX: Final = 110
 
 
-def node_object(config: AgentConfig, runtime: Runtime, *, agent_port: int, pressures: Iterable[str] = ()) -> Node:
+def node_object(
+    config: AgentConfig,
+    runtime: Runtime,
+    *,
+    agent_port: int,
+    pressures: Iterable[str] = (),
+    lacking: Collection[Protection] = (),
+) -> Node:
     """Return the Node object of this agent. ``pressures`` are the types of the node's pressure conditions that are
-    true."""
+    true. ``lacking`` are the protections that it cannot enforce."""
     node = Node()
     node.metadata.name = config.name
     machine = platform_here().split("/")[1]
@@ -50,7 +58,7 @@ def node_object(config: AgentConfig, runtime: Runtime, *, agent_port: int, press
     status.addresses.add(type="Hostname", address=config.name)
     status.conditions.extend(NodeCondition(type=one) for one in pressures)
     status.daemonEndpoints.kubeletEndpoint.Port = agent_port
-    status.declaredFeatures.extend(DECLARED_FEATURES)
+    status.declaredFeatures.extend(sorted([*DECLARED_FEATURES, *declared(lacking)]))
     features = features_of(runtime)
     status.features.supplementalGroupsPolicy = features.groups_policy
     status.runtimeHandlers.add(name="").features.recursiveReadOnlyMounts = features.recursive_read_only

@@ -77,8 +77,7 @@ class LocalPodInfo:
     hostname: str = ""
     #: Variables that name the addresses of the API and of other Services.
     api: Mapping[str, str] = field(default_factory=dict)
-    #: Whether the agent has ``--strict-pods``.
-    is_strict: bool = False
+    is_strict: bool = True
 
 
 def config_maps_of(container: Container) -> frozenset[str]:

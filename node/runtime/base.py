@@ -17,12 +17,14 @@ from typing import Final, Protocol
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.node_kinds import HOST_IMAGE
+from controlplane.kube.protections import Protection
 from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.rules.resize import ContainerSize
 
 __all__ = [
     "HOST_IMAGE",
     "MESSAGE_MAX",
+    "NOT_ENFORCED",
     "NO_SANDBOX",
     "STDERR",
     "STDOUT",
@@ -47,6 +49,8 @@ __all__ = [
 MESSAGE_MAX: Final = 4096
 #: The reason of the event when a pod's sandbox cannot be created. Kubernetes uses the same reason.
 NO_SANDBOX: Final = "FailedCreatePodSandBox"
+#: The reason of a container that waits because its node cannot enforce a protection that the pod asks for.
+NOT_ENFORCED: Final = "ProtectionUnavailable"
 
 
 #: Adds an event to a pod. The arguments are the type, the reason and the message of the event.
@@ -101,6 +105,7 @@ class SandboxConfig:
         pod: the pod's object, for runtimes that support more of its fields.
         find_handler: returns the runtime handler for the pod; empty: the default handler. It is called only when the
             sandbox is created, because an existing sandbox does not need it. Raises ContainerRuntimeError.
+        predates_checks: whether an agent of 0.9.0 or earlier has started the pod. It may go on without a protection.
     """
 
     uid: str
@@ -110,6 +115,7 @@ class SandboxConfig:
     ip: str
     pod: Pod = field(default_factory=Pod)
     find_handler: Callable[[], Awaitable[str]] = _usual_handler
+    predates_checks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +131,7 @@ class Mount:
         image: the image of an image volume. Then the runtime provides the files, and ``source`` does not exist.
         recursive: whether ``read_only`` also applies to the mounts inside the volume.
         is_device: whether ``source`` is the block device of an entry of ``volumeDevices``.
+        options: further restrictions of the mount: ``nodev``, ``noexec`` or ``nosuid``.
     """
 
     path: str
@@ -135,6 +142,7 @@ class Mount:
     image: ImageVolumeSource | None = None
     recursive: bool = False
     is_device: bool = False
+    options: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,10 +289,12 @@ class Command(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RuntimeFeatures:
-    """Whether a runtime supports ``supplementalGroupsPolicy``, and its default handler ``recursiveReadOnly``."""
+    """Whether a runtime supports ``supplementalGroupsPolicy``, and its default handler ``recursiveReadOnly``.
+    ``lacking`` has the other protections that it cannot enforce, each with its cause if that is known."""
 
     groups_policy: bool = False
     recursive_read_only: bool = False
+    lacking: Mapping[Protection, str] = field(default_factory=dict)
 
 
 def features_of(runtime: Runtime) -> RuntimeFeatures:

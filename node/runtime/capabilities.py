@@ -1,4 +1,4 @@
-"""Computes the Linux capabilities of a process that runs an image, as containerd does. It has no side effects."""
+"""Computes the Linux capabilities of a container, as containerd does. It has no side effects."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ _USUAL: Final = frozenset(
 )  # fmt: skip
 
 
-def bounding_set(context: SecurityContext) -> int | None:
-    """Return the capabilities that a container may have, as a bit mask. None if they are not limited."""
-    if context.privileged:
+def bounding_set(context: SecurityContext, *, has_image: bool = True) -> int | None:
+    """Return the capabilities that a container may have, as a bit mask. None if they are not limited. A container
+    without an image has those of its agent, unless it drops some. Then it starts from the same set as an image."""
+    if context.privileged or not (has_image or context.capabilities.drop):
         return None
     kept = capability_names(context)
     return sum(1 << number for number, name in enumerate(_NAMES) if name in kept)

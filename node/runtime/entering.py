@@ -38,8 +38,8 @@ def inside(
     try:
         if record.namespaces:
             _check_program(record, argv[0], env)
-        # nsenter cannot join both the pod's user namespace and the container's.
-        if not record.image_id and record.pod_users in ("", "agent"):
+        # nsenter cannot join both the pod's user namespace and the container's, and cannot drop privileges.
+        if not record.image_id and not record.is_restricted and record.pod_users in ("", "agent"):
             yield CommandPlace(env, record.cwd, record.run_as, enter(record.pid, record.namespaces, record.cwd), groups)
             return
         options = [SUPERVISED, *([TERMINAL] if tty else []), *([] if record.image_id else ["host"])]

@@ -25,7 +25,6 @@ from controlplane.base import subordinate_ids
 from node.images.container import ImageUser, declared_volumes, of_image, switched_user
 from node.images.store import Image
 from node.runtime.base import ContainerConfig
-from node.runtime.capabilities import bounding_set
 from node.runtime.cri.messages import MASKED_PATHS, READ_ONLY_PATHS, resources_of
 from node.runtime.mounts import ImageRoot, MountNamespaces
 
@@ -63,8 +62,6 @@ def plan_container(
         (user.uid, user.gid),
         image.owners,
         read_only=context.readOnlyRootFilesystem,
-        no_new_privileges=context.HasField("allowPrivilegeEscalation") and not context.allowPrivilegeEscalation,
-        capabilities=bounding_set(context),
         privileged=context.privileged,
         volumes=declared_volumes(completed, image),
         masked_paths=() if sees_all else MASKED_PATHS,
@@ -111,7 +108,8 @@ def _start_as_switched_user(
     if not name:
         config.tell("Warning", "SingleUser", f"{problem}. If it does not start, set securityContext.runAsUser")
         return completed, root
-    completed, user = of_image(config, dataclasses.replace(image, settings={**image.settings, "User": name}))
+    others = {key: value for key, value in image.settings.items() if key.casefold() != "user"}
+    completed, user = of_image(config, dataclasses.replace(image, settings={**others, "User": name}))
     if user.uid == 0:  # the pod insists on root
         config.tell("Warning", "SingleUser", f"{problem}. If it does not start, remove runAsUser: 0")
     else:

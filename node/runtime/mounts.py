@@ -33,6 +33,7 @@ from node.runtime.pod_namespaces import SharedNamespaces
 __all__ = [
     "ImageRoot",
     "MountNamespaces",
+    "Privileges",
     "ProcessStart",
     "beside",
     "enter",
@@ -61,13 +62,10 @@ class ImageRoot:
         ids: the user ID and group ID of the container's processes in a user namespace with a single user.
         owners: the list of files that get another owner in a user namespace with subordinate IDs. See ``unpack``.
         read_only: whether the container can write only to its volumes.
-        no_new_privileges: whether setuid programs run without the privileges of their owner.
-        capabilities: the bit mask of the capabilities that the container may have; None: they are not limited.
         privileged: whether the container has the host's devices, and may write to /sys.
         volumes: the directories that the image declares with ``VOLUME``.
         masked_paths, read_only_paths: the parts of /proc and /sys that the container cannot read, or cannot write.
         oom_score_adj: the kernel's OOM score adjustment.
-        seccomp: the BPF program that filters system calls, in hexadecimal; empty: all calls are allowed.
     """
 
     tree: Path
@@ -76,13 +74,25 @@ class ImageRoot:
     ids: tuple[int, int]
     owners: Path = Path(os.devnull)
     read_only: bool = False
-    no_new_privileges: bool = False
-    capabilities: int | None = None
     privileged: bool = False
     volumes: Sequence[str] = ()
     masked_paths: Sequence[str] = ()
     read_only_paths: Sequence[str] = ()
     oom_score_adj: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Privileges:
+    """The limits of a container's processes, with or without an image.
+
+    Attributes:
+        no_new_privileges: whether setuid programs run without the privileges of their owner.
+        capabilities: the bit mask of the capabilities that the container may have; None: they are not limited.
+        seccomp: the BPF program that filters system calls, in hexadecimal; empty: all calls are allowed.
+    """
+
+    no_new_privileges: bool = False
+    capabilities: int | None = None
     seccomp: str = ""
 
 
@@ -112,6 +122,7 @@ class ProcessStart:
     network: str = ""
     shared: SharedNamespaces | None = None
     own_terminal: bool = False
+    privileges: Privileges = Privileges()
 
 
 @contextmanager
@@ -208,7 +219,10 @@ def _image_texts(image: ImageRoot | None, kind: str) -> list[str]:
 def _request(start: ProcessStart, kind: str) -> bytes:
     """Return the groups that ``helper.spec.StartSpec`` reads."""
     image, shared = start.image, start.shared
-    flags = [name for name in ("read_only", "no_new_privileges", "privileged") if image and getattr(image, name)]
+    flags = [name for name in ("read_only", "privileged") if image and getattr(image, name)]
+    privileges = start.privileges
+    if privileges.no_new_privileges:
+        flags.append("no_new_privileges")
     options: Mapping[str, object] = {}
     if shared is not None:
         options = {**shared.choices, "pod_users": shared.pod_users, "oom_score_adj": image and image.oom_score_adj}
@@ -221,10 +235,12 @@ def _request(start: ProcessStart, kind: str) -> bytes:
         _image_texts(image, kind),
         [start.network],
         [*flags, *([TERMINAL] if start.own_terminal else [])],
-        [str(image.capabilities)] if image and image.capabilities is not None else [],
+        [str(privileges.capabilities)] if privileges.capabilities is not None else [],
         [str(text) for pair in options.items() for text in pair],
         _pairs(shared.sysctls if shared else {}),
-        *((image.volumes, image.masked_paths, image.read_only_paths, [image.seccomp]) if image else ()),
+        *((image.volumes, image.masked_paths, image.read_only_paths) if image else ((), (), ())),
+        [privileges.seccomp],
+        [text for one in start.mounts if one.options for text in (one.path, " ".join(one.options))],
     )
 
 

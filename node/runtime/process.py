@@ -31,6 +31,7 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
+from controlplane.kube.protections import Protection, demands_of
 from controlplane.pb.k8s.core_v1_pb2 import Container
 from node.images.store import ImageStore
 from node.layout import Layout, read_json, write_json
@@ -40,6 +41,7 @@ from node.runtime.base import (
     HOST_IMAGE,
     MESSAGE_MAX,
     NO_SANDBOX,
+    NOT_ENFORCED,
     Command,
     ContainerConfig,
     ContainerInfo,
@@ -50,13 +52,14 @@ from node.runtime.base import (
     RuntimeFeatures,
     SandboxConfig,
 )
+from node.runtime.capabilities import bounding_set
 from node.runtime.entering import inside
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
 from node.runtime.helper.linux import can_seal_trees
 from node.runtime.image_users import plan_container
 from node.runtime.keeper_link import ContainerExit, ExitStillLateError, KeeperLink
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
-from node.runtime.mounts import ImageRoot, MountNamespaces
+from node.runtime.mounts import ImageRoot, MountNamespaces, Privileges
 from node.runtime.pod_logs import PodLogs
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
@@ -64,7 +67,8 @@ from node.runtime.record import ContainerRecord
 from node.runtime.routed_networks import RoutedNetworks, Routing
 from node.runtime.run_limits import RunLimits
 from node.runtime.runs import ContainerRun
-from node.runtime.seccomp.containers import filter_of
+from node.runtime.seccomp import library as libseccomp
+from node.runtime.seccomp.containers import filter_of, requested_profile
 from node.runtime.signals import stop_signal_number
 from node.runtime.starting import HelperStarts
 from node.runtime.stdio import container_streams, open_input, open_terminal
@@ -82,6 +86,10 @@ START_ERROR_EXIT_CODE = 128
 _IMAGES_INTERVAL_S = 60.0
 #: The time until a warning is logged about a killed process that does not end, because its sleep is uninterruptible.
 _KILL_WAIT_S = 5.0
+_NEED_MOUNTS = (
+    Protection.HOST_IMAGE_LIMITS, Protection.HOST_IMAGE_NETWORK, Protection.MOUNT_OPTIONS, Protection.MOUNTS,
+    Protection.OWN_NETWORK, Protection.OWN_PROCESSES, Protection.OWN_USERS,
+)  # fmt: skip
 
 
 class ProcessRuntime:
@@ -103,7 +111,6 @@ class ProcessRuntime:
         reserved: Collection[str] = (),
         pod_logs: Path | None = None,
         log_bytes_max: int = logs.BYTES_MAX,
-        limits_pods: bool = False,
     ) -> None:
         """Create the runtime.
 
@@ -115,7 +122,6 @@ class ProcessRuntime:
             reserved: the resources that containers must leave for the machine, as in ``--reserve``.
             pod_logs: the directory for the copies of logs that collectors read; None: new runs get no copy.
             log_bytes_max: the size at which such a copy is rotated.
-            limits_pods: whether ``spec.resources`` also limits the sum of a pod's containers.
         """
         self._pod_logs = PodLogs(layout.log_copies, pod_logs)
         self._log_bytes_max = log_bytes_max
@@ -135,7 +141,7 @@ class ProcessRuntime:
         self._starts = HelperStarts(layout, self._record_start, self._save, self._keeper)
         self._wants_mounts = mounts
         self._tasks: set[asyncio.Task[None]] = set()
-        self._limits = RunLimits(reserved, limits_pods=limits_pods)
+        self._limits = RunLimits(reserved)
         self._priority_watch: asyncio.Task[None] | None = None
         self._memory_watch: asyncio.Task[None] | None = None
 
@@ -164,6 +170,25 @@ class ProcessRuntime:
         if self._images is not None:
             await self._images.start()
             self._images_watch = asyncio.get_running_loop().create_task(self._watch_images(self._images))
+
+    async def find_features(self, *, is_routed: bool) -> None:
+        """Test what this machine can enforce, and set ``features``. ``is_routed``: the agent has ``--pod-network``."""
+        namespaces = await self._found_namespaces()
+        lacking = {Protection.APP_ARMOR: ""}
+        if namespaces is None:
+            lacking |= dict.fromkeys(_NEED_MOUNTS, self._why_no_mounts())
+        elif why := await self._starts.why_no_pids(namespaces.kind):
+            lacking[Protection.OWN_PROCESSES] = f"the kernel refuses that ({why})"
+        if os.geteuid() == 0:
+            lacking[Protection.OWN_USERS] = ""
+        if not is_routed:
+            lacking[Protection.HOST_IMAGE_NETWORK] = ""
+            if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
+                lacking.setdefault(Protection.OWN_NETWORK, "")
+        if not libseccomp.is_available():
+            lacking[Protection.SECCOMP] = ""
+        is_recursive = namespaces is not None and can_seal_trees()
+        self.features = RuntimeFeatures(groups_policy=True, recursive_read_only=is_recursive, lacking=lacking)
 
     async def _finish_lost(self, run: ContainerRun) -> None:
         """Record the end of a run that has no process any more, or remove the run if its program has never started."""
@@ -254,7 +279,21 @@ class ProcessRuntime:
         is_routed = await self._found_namespaces() is not None and await self._routed.make(config)
         if not is_routed and has_own_network(config.pod) and self._images is not None:
             await self._make_network(config)
+        if not is_routed and not self._networks.has(config.uid):
+            self._check_host_network(config)
         return config.ip
+
+    def _check_host_network(self, config: SandboxConfig) -> None:
+        """Raise ContainerRuntimeError if a pod may not start in the host's network. Only the first pod with an image
+        shows whether pods can have networks."""
+        if config.predates_checks or self._find_program(config.uid, with_image=False):
+            return
+        why = self._networks.why_none
+        lacking = {Protection.HOST_IMAGE_NETWORK, *([Protection.OWN_NETWORK] if why else [])}
+        for demand in demands_of(config.pod.metadata.annotations, config.pod.spec):
+            if demand.protection in lacking:
+                cause = f". On this node, pods get no network: {why}" if why else ""
+                raise ContainerRuntimeError(NOT_ENFORCED, f"this node cannot enforce {demand.refusal}{cause}")
 
     async def _change_log_copies(self, change: Callable[[], None]) -> None:
         """Change ``/var/log``. A full or read-only disk there must not keep a pod from starting or ending."""
@@ -308,8 +347,19 @@ class ProcessRuntime:
                 "CreateContainerError", "no command: the image 'host' has no default, so set `command` in the container"
             )
         namespaces = await self._found_namespaces()
+        privileges = await self._privileges_of(config) if namespaces is not None else Privileges()
         cwd = host_files.prepare(self._layout, uid, config, mounted=namespaces is not None)
-        return self._keep(uid, config, str(cwd), namespaces, volume_images)
+        return self._keep(uid, config, str(cwd), namespaces, volume_images, privileges)
+
+    async def _privileges_of(self, config: ContainerConfig) -> Privileges:
+        context, seccomp = config.container.securityContext, b""
+        if requested_profile(config.pod, config.container).type:
+            seccomp = await asyncio.to_thread(filter_of, config.pod, config.container, self._layout.seccomp)
+        return Privileges(
+            no_new_privileges=context.HasField("allowPrivilegeEscalation") and not context.allowPrivilegeEscalation,
+            capabilities=bounding_set(context, has_image=config.image != HOST_IMAGE),
+            seccomp=seccomp.hex(),
+        )
 
     def _with_last_words(self, uid: str, config: ContainerConfig) -> ContainerConfig:
         """Return the configuration with a mount for the termination message."""
@@ -345,14 +395,13 @@ class ProcessRuntime:
         namespaces = await self._found_namespaces()
         if namespaces is None:
             raise ImageError("ErrImagePull", f"image {config.image!r} cannot run on this node: {self._why_no_mounts()}")
-        seccomp = await asyncio.to_thread(filter_of, config.pod, config.container, self._layout.seccomp)
+        privileges = await self._privileges_of(config)
         image = await images.ensure(config.image, uid, config)
         own_dir = self._layout.container_dir(uid, config.name)
         records = (run.record for run in self._runs.values())
         earlier = {one.name: one.namespaces for one in records if one.pod_uid == uid and one.image_id}
         try:
             config, root, namespaces = plan_container(config, image, own_dir, namespaces, earlier)
-            root = dataclasses.replace(root, seccomp=seccomp.hex())
             if namespaces.kind != "user" and not config.run_as:  # root does not keep the agent's groups
                 config = dataclasses.replace(config, run_as=(0, 0))
             await asyncio.to_thread(_make_anew, own_dir, (root.written, root.work))
@@ -360,7 +409,7 @@ class ProcessRuntime:
             self._layout.log(uid, config.name, config.attempt).parent.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise CreateError("CreateContainerError", f"container directory: {error}") from error
-        return self._keep(uid, config, config.working_dir, namespaces, volume_images, image.digest, root)
+        return self._keep(uid, config, config.working_dir, namespaces, volume_images, privileges, image.digest, root)
 
     def _why_no_mounts(self) -> str:
         if not self._wants_mounts:
@@ -378,6 +427,7 @@ class ProcessRuntime:
         cwd: str,
         namespaces: MountNamespaces | None,
         volume_images: Sequence[str],
+        privileges: Privileges,
         image_id: str = "",
         root: ImageRoot | None = None,
     ) -> str:
@@ -394,7 +444,8 @@ class ProcessRuntime:
             env=dict(config.env),
             run_as=config.run_as,
             namespaces=namespaces.kind if namespaces is not None else "",
-            seccomp=root.seccomp if root is not None else "",
+            seccomp=privileges.seccomp,
+            is_restricted=privileges != Privileges(),
             stops_first_only=root is not None,
             image_id=image_id,
             volume_images=volume_images,
@@ -404,7 +455,7 @@ class ProcessRuntime:
             created_at_ms=self._clock.wall_ms(),
             boot_id=procs.boot_id(),
         )
-        run = ContainerRun(record, config, root)
+        run = ContainerRun(record, config, root, privileges)
         try:
             self._save(run)
         except OSError as error:

@@ -43,7 +43,9 @@ class ContainerRecord:
     run_as: Sequence[int] = ()
     #: The kind of the container's namespaces for :func:`node.runtime.mounts.enter`; empty: those of the host.
     namespaces: str = ""
-    #: See ``ImageRoot``. Commands get this filter, even if the file of the profile has changed.
+    #: Whether the run has ``Privileges`` that its commands must get, too.
+    is_restricted: bool = False
+    #: See ``Privileges``. Commands get this filter, even if the file of the profile has changed.
     seccomp: str = ""
     #: See ``SharedNamespaces``.
     pod_users: str = ""

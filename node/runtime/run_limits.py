@@ -40,11 +40,10 @@ _PRIORITY_INTERVAL_S, _PRIORITY_RETRY_S, _PRIORITY_SHARE = 0.5, 0.1, 20
 
 
 class RunLimits:
-    """The limits of all runs of a node. ``reserved`` has the words of ``--reserve``. With ``limits_pods``,
-    ``spec.resources`` also limits the sum of a pod's containers."""
+    """The limits of all runs of a node. ``reserved`` has the words of ``--reserve``. ``spec.resources`` also limits
+    the sum of a pod's containers."""
 
-    def __init__(self, reserved: Collection[str] = (), *, limits_pods: bool = False) -> None:
-        self._limits_pods = limits_pods
+    def __init__(self, reserved: Collection[str] = ()) -> None:
         self._keeps_cpu, self._keeps_memory = "cpu" in reserved, "memory" in reserved
         self._memory_groups: ControlGroups | None = None
         self._cpu_groups: ControlGroups | None = None
@@ -100,7 +99,7 @@ class RunLimits:
         record = run.record
         is_new = not (record.cpu_group or record.memory_group)
         whole = ContainerSize(size.of_pod, size.of_pod) if size is not None and size.of_pod.ByteSize() else None
-        in_pod = self._limits_pods and is_new and whole is not None
+        in_pod = is_new and whole is not None
         self._limit_pod(record.pod_uid, whole, must=not is_new)
         if self._memory_groups is not None and record.memory_group:
             self._memory_groups.beside(record.memory_group, "").hold(record.id, record.pid, bytes_max)

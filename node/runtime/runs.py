@@ -9,7 +9,7 @@ from typing import Any
 from node.runtime import kernel, procs
 from node.runtime.base import ContainerConfig
 from node.runtime.execute import ProcessCommand
-from node.runtime.mounts import ImageRoot
+from node.runtime.mounts import ImageRoot, Privileges
 from node.runtime.record import ContainerRecord
 
 __all__ = ["ContainerRun"]
@@ -19,11 +19,16 @@ class ContainerRun:
     """One run of a container: its record, and while the run lasts, the pidfd that reports its end."""
 
     def __init__(
-        self, record: ContainerRecord, config: ContainerConfig | None = None, root: ImageRoot | None = None
+        self,
+        record: ContainerRecord,
+        config: ContainerConfig | None = None,
+        root: ImageRoot | None = None,
+        privileges: Privileges | None = None,
     ) -> None:
         self.record = record
         #: The root directory from the image; None: the run uses the host's files, or was loaded from disk.
         self.root = root
+        self.privileges = privileges or Privileges()
         #: None if the run was loaded from disk, because such a run is not started any more.
         self.config = config
         #: Whether this agent has started the run. Then the helpers for its input and output are children of this agent.

@@ -42,7 +42,7 @@ class HelperStarts:
         self._reap = reap.reap if isinstance(reap, KeeperLink) else reap
         self._parent = reap.spawn if isinstance(reap, KeeperLink) else None
         self._pods: dict[str, PodNamespaces] = {}
-        #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
+        #: The reason why containers get no PID namespaces; empty: they do.
         self._why_no_pids: asyncio.Future[str] | None = None
 
     async def remove(self, uid: str) -> None:
@@ -70,7 +70,7 @@ class HelperStarts:
             CreateError: see ``PodNamespaces.choose`` and ``record_start``.
         """
         uid = run.record.pod_uid
-        own_pids = run.root is not None and await self._has_pid_namespaces(config, run.record.namespaces)
+        own_pids = run.root is not None and not await self.why_no_pids(run.record.namespaces)
         pod = self._pods.setdefault(uid, PodNamespaces())
         async with pod.lock:
             running = [one.record for one in others if one.record.pod_uid == uid and one.pidfd >= 0]
@@ -86,8 +86,6 @@ class HelperStarts:
                         link.permit()
                     elif word == spec.TERMINAL:
                         self._take_terminal(run, config, descriptors[0])
-                    elif word == spec.SYSCTL_FAILED:
-                        config.tell("Warning", "SysctlFailed", f"Cannot set the sysctl {text}")
                     elif shared.of_pod:
                         pod.hold(word, descriptors)
                     else:
@@ -98,20 +96,16 @@ class HelperStarts:
                 self._record_start(run, config, helper)
             return link.error
 
-    async def _has_pid_namespaces(self, config: ContainerConfig, kind: str) -> bool:
-        """Return whether containers can have their own PID namespaces. Add an event to the pod if they cannot."""
+    async def why_no_pids(self, kind: str) -> str:
+        """Return why containers cannot have their own PID namespaces; empty: they can. Raises OSError."""
         if self._why_no_pids is None:
             namespaces = MountNamespaces("mount" if kind == "mount" else "user")
             self._why_no_pids = asyncio.ensure_future(asyncio.to_thread(namespaces.check_pids))
         try:
-            why = await self._why_no_pids
+            return await self._why_no_pids
         except OSError:  # the check could not run, so the next container repeats it
             self._why_no_pids = None
             raise
-        if why and not config.pod.spec.hostPID:
-            problem = f"Container {config.name} sees the processes of its host, because it cannot have its own ({why})"
-            config.tell("Warning", "SharedProcesses", f"{problem}. Start the agent's container with `--privileged`")
-        return not why
 
     def _take_terminal(self, run: ContainerRun, config: ContainerConfig, terminal: int) -> None:
         try:
@@ -139,6 +133,7 @@ class HelperStarts:
             network=network,
             shared=shared,
             own_terminal=config.tty and run.root is not None,
+            privileges=run.privileges,
         )
         shares_memory = shared.choices.get(spec.SHARED_MEMORY, "") not in ("", "host")
         is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers

@@ -20,21 +20,14 @@ from node.kubelet.ignored_fields import IGNORED_FIELDS
 
 FieldPath = tuple[FieldDescriptor, ...]
 
-#: The condition under which an ignored field has its effect, for each attribute of ``PodEnvironment``.
-_CONDITIONS: Final = {
-    "": "ignored",
-    "cri": "ignored without `--runtime cri`",
-    "image": "ignored with `image: host`",
-    "memory_volumes": "ignored unless the agent runs as root and the value is `Memory`",
-    "own_network": "ignored in pods without their own network",
-    "groups_policy": "ignored with containerd 1",
-    "recursive_mounts": "ignored with containerd 1, a RuntimeClass, or Linux before 5.12",
-    "seccomp": "ignored with `image: host`, or without libseccomp",
-}
+#: The condition under which an ignored field has its effect, for each value of ``IgnoredField.unless``.
+_CONDITIONS: Final = {"": "ignored", "cri": "ignored without `--runtime cri`", "image": "ignored with `image: host`"}
+_VALUES: Final = {"medium": "medium (HugePages)", "mountPropagation": "mountPropagation (Bidirectional)"}
 _HEAD: Final = """## Fields
 
 The API stores every field of a pod in Kubernetes {version}, but agents do not implement all of them. The table lists
-the fields that they refuse or ignore. [Runtimes](runtimes.md) describes other differences from Kubernetes.
+the fields that they refuse or ignore. Fields that restrict a pod are never ignored, and have
+[their own table](runtimes.md#protections).
 
 - **Needs a kubelet**: the scheduler keeps the pod away from agents, and a FailedScheduling Event names the field.
   If `nodeName` names an agent's node, the agent does not start the pod.
@@ -82,7 +75,7 @@ def field_tables() -> str:
         if _needs_kubelet((*parents, field)):
             rows["needs a kubelet", place].append(field.name)
         elif ignored := IGNORED_FIELDS.get(field.containing_type.name, {}).get(field.name):
-            rows[_CONDITIONS[ignored.unless], place].append(field.name)
+            rows[_CONDITIONS[ignored.unless], place].append(_VALUES.get(field.name, field.name))
     return _HEAD.format(version=kubernetes_version()) + "".join(
         f"| {how} | `{place}` | {', '.join(names)} |\n" for (how, place), names in sorted(rows.items())
     )

@@ -15,10 +15,12 @@ from controlplane.controllers.workloads.daemonset_decide import decide, new_pod
 from controlplane.controllers.workloads.pod_control import PodControl, random_suffix
 from controlplane.controllers.workloads.readiness import ReadyTimes
 from controlplane.controllers.workloads.revisions import HASH_LABEL, Revisions
-from controlplane.kube.agent_support import is_old_agent, unsupported_in_pod
+from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
+from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, queue_key
+from controlplane.kube.protections import refusal_on
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -134,6 +136,14 @@ class DaemonSetController(Controller):
         if field and any(map(runs_our_agent, self._nodes.list())):
             why = f"Nodes with Quarterdeck's agent get no pod, because it does not support {field}"
             self.env.events.event(daemon_set, "Warning", "FailedPlacement", why)
+        template = daemon_set.spec.template
+        for node in self._nodes.list():
+            if selects_node(template.spec, node) and (
+                why := refusal_on(node, template.metadata.annotations, template.spec)
+            ):
+                message = f"Node {node.metadata.name} gets no pod, because it cannot enforce {why}"
+                self.env.events.event(daemon_set, "Warning", "FailedPlacement", message)
+                return
 
 
 def _place(node: Node) -> tuple[object, ...]:
@@ -143,6 +153,6 @@ def _place(node: Node) -> tuple[object, ...]:
         list(node.spec.taints),
         node_is_ready(node),
         runs_our_agent(node),
-        is_old_agent(node),
+        list(node.status.declaredFeatures),
         runs_only_images(node),
     )

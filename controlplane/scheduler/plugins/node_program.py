@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
 from controlplane.kube.agent_support import is_old_agent, unsupported_by_old_agents, unsupported_in_pod
 from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
+from controlplane.kube.protections import Demand, Protection, lacked_by
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin
+from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin, Scores
 
 __all__ = ["NodeProgram"]
 
@@ -22,23 +24,33 @@ class _Program(Enum):
     OLD_AGENT = auto()
 
 
+@dataclass(frozen=True, slots=True)
+class _Lacks:
+    protection: Protection
+
+
 class _Needs(NamedTuple):
     host_programs: bool
     #: The field of the pod or of its volumes that our agents cannot run; empty if there is none.
     unsupported: str
     #: The field that needs an upgraded agent.
     too_new: str
+    demands: tuple[Demand, ...]
+    has_runtime_class: bool
 
 
 class NodeProgram(Plugin[_Needs]):
-    """Exclude nodes whose program cannot run the pod."""
+    """Exclude nodes whose program cannot run the pod, or cannot enforce what the pod asks for."""
+
+    #: Only ``NodeReady`` counts more.
+    weight = 100
 
     @staticmethod
-    def pod_key(pod: PendingPod) -> _Needs | None:
+    def pod_key(pod: PendingPod) -> _Needs:
         host_programs = needs_host_programs(pod.spec)
         unsupported = unsupported_in_pod(pod.spec) or pod.claims.unsupported
         too_new = unsupported_by_old_agents(pod.spec)
-        return _Needs(host_programs, unsupported, too_new) if host_programs or unsupported or too_new else None
+        return _Needs(host_programs, unsupported, too_new, pod.demands, bool(pod.spec.runtimeClassName))
 
     @staticmethod
     def node_facts(node: Node) -> Iterator[Hashable]:
@@ -46,6 +58,7 @@ class NodeProgram(Plugin[_Needs]):
             yield _Program.ONLY_IMAGES
         if runs_our_agent(node):
             yield _Program.OUR_AGENT
+            yield from map(_Lacks, lacked_by(node))
             if is_old_agent(node):
                 yield _Program.OLD_AGENT
 
@@ -60,3 +73,13 @@ class NodeProgram(Plugin[_Needs]):
                 f"node(s) need an upgrade of their agent for {self.key.too_new}",
                 self.snapshot.having(_Program.OLD_AGENT),
             )
+        for demand in self.key.demands:
+            if lacking := self.snapshot.having(_Lacks(demand.protection)):
+                yield f"node(s) cannot enforce {demand.refusal}", lacking
+
+    def score(self, nodes: int) -> Iterator[Scores]:
+        """The default runtime refuses a RuntimeClass. But Kubernetes' conformance tests demand that such a pod is
+        scheduled, so these nodes only come last."""
+        if self.key.has_runtime_class:
+            refusing = self.snapshot.having(_Program.OUR_AGENT) & ~self.snapshot.having(_Program.ONLY_IMAGES)
+            yield {100: nodes & ~refusing}

@@ -7,10 +7,12 @@ the processor, and the order in which processes are killed when the machine runs
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
 from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
+from controlplane.kube.protections import app_armor_profile
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements, SeccompProfile
 from node.dns.pod_names import hostname_of
@@ -34,6 +36,7 @@ __all__ = [
     "check_user",
     "container_config",
     "group_settings",
+    "has_app_armor",
     "oom_score_adj",
     "resources_of",
     "sandbox_config",
@@ -284,6 +287,10 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
         readonly_paths=() if sees_all else READ_ONLY_PATHS,
         seccomp=_seccomp(requested_profile(pod, container), seccomp_dir),
     )
+    profile = app_armor_profile(pod.metadata.annotations, pod.spec, container)
+    if profile.type and has_app_armor():  # without AppArmor, only a pod of an earlier release gets here
+        kind = cri.SecurityProfile.ProfileType.Value(profile.type)
+        context.apparmor.CopyFrom(cri.SecurityProfile(profile_type=kind, localhost_ref=profile.localhostProfile))
     uid, gid = _own_or_pods(pod, container, "runAsUser"), _own_or_pods(pod, container, "runAsGroup")
     if uid is None and image.username:
         context.run_as_username = image.username
@@ -292,6 +299,13 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
     if gid is not None:
         context.run_as_group.value = gid
     return context
+
+
+@cache
+def has_app_armor() -> bool:
+    """Return whether the machine's kernel enforces AppArmor profiles."""
+    enabled = Path("/sys/module/apparmor/parameters/enabled")
+    return enabled.exists() and enabled.read_text().startswith("Y")
 
 
 def _capabilities(names: Sequence[str]) -> list[str]:

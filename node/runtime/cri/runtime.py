@@ -30,6 +30,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.kube.node_kinds import HOST_IMAGE
+from controlplane.kube.protections import Protection
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
@@ -67,6 +68,7 @@ from node.runtime.cri.messages import (
     check_user,
     container_config,
     group_settings,
+    has_app_armor,
     sandbox_config,
 )
 from node.runtime.cri.parts import hold, let_go
@@ -144,7 +146,8 @@ class CriRuntime:
     def __init__(self, address: str, layout: Layout, *, clock: Clock, pod_logs: Path | None = None) -> None:
         #: The name and version of the container runtime, after its first answer.
         self.name, self.version = "cri", ""
-        self.features = RuntimeFeatures()
+        lacking = (Protection.OWN_USERS, Protection.MOUNT_OPTIONS, *(() if has_app_armor() else [Protection.APP_ARMOR]))
+        self.features = RuntimeFeatures(lacking=dict.fromkeys(lacking, ""))
         self._layout = layout
         self._pod_logs = PodLogs(layout.logs, pod_logs)
         self._clock = clock
@@ -653,7 +656,9 @@ class CriRuntime:
         else:
             self._health.answered(answer.status, self._clock.monotonic())
             recursive = any(one.features.recursive_read_only_mounts for one in answer.runtime_handlers if not one.name)
-            self.features = RuntimeFeatures(answer.features.supplemental_groups_policy, recursive)
+            self.features = RuntimeFeatures(
+                answer.features.supplemental_groups_policy, recursive, self.features.lacking
+            )
 
     def _run(self, container_id: str) -> _Run:
         try:

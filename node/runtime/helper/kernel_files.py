@@ -15,7 +15,7 @@ from node.runtime.helper.linux import BIND, NODEV, NOEXEC, NOSUID, PATH, RDONLY,
 from node.runtime.helper.root import Root
 from node.runtime.helper.spec import IPC, PIDS, SHARED_MEMORY, StartSpec
 
-__all__ = ["DEVICES", "mount_kernel_files"]
+__all__ = ["DEVICES", "mount_kernel_files", "show_usual_devices"]
 
 #: The devices of every container, with their major and minor numbers.
 DEVICES = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0)}
@@ -76,7 +76,7 @@ def _mount_sys(root: Root, flags: int) -> None:
     if not _try_mount("sysfs", at(root.open("/sys")), "sysfs", _INERT | flags):
         root.add("/sys", os.open("/sys", PATH))
         if flags:
-            linux.make_tree_read_only(f"{root.top}/sys")
+            linux.restrict_tree(f"{root.top}/sys", flags)
     place = f"{root.top}/sys/fs/cgroup"
     if not os.path.isdir(place):
         return
@@ -122,12 +122,19 @@ def _fill_dev(root: Root, spec: StartSpec, shared_memory: int) -> None:
     if shared_memory >= 0:
         linux.attach(shared_memory, root.open(place))
     elif spec.options.get(SHARED_MEMORY) == "host" and os.path.isdir(place):
-        root.add(place, os.open(place, PATH))
+        root.add(place, os.open(place, PATH), flags=NODEV)
     else:
         mount("shm", at(root.open(place)), "tmpfs", _INERT, "mode=1777,size=64m")
     mounted = _try_mount("mqueue", at(root.open("/dev/mqueue")), "mqueue", _INERT)
     if not mounted and not spec.options.get(IPC) and os.path.isdir("/dev/mqueue"):
         root.add("/dev/mqueue", os.open("/dev/mqueue", PATH))
+
+
+def show_usual_devices(root: Root) -> None:
+    """Make the devices of every container usable in a volume at /dev, which has the flag ``nodev``."""
+    for path in (f"/dev/{name}" for name in DEVICES):
+        if os.path.exists(root.top + path):
+            root.add(path, os.open(path, PATH))
 
 
 def _show_all_devices(root: Root) -> None:

@@ -130,11 +130,11 @@ def restrict(place: str, flags: int) -> None:
     mount("", place, "", _REMOUNT | BIND | flags | sum(flag for known, flag in _KEPT if now & known))
 
 
-def make_tree_read_only(place: str) -> None:
-    """Make a mount read-only, since Linux 5.12 together with the mounts inside of it."""
-    attributes = _with_numbers(RDONLY, 0, 0, 0)
+def restrict_tree(place: str, flags: int) -> None:
+    """Add flags such as ``NODEV`` to a mount, since Linux 5.12 also to the mounts inside of it."""
+    attributes = _with_numbers(flags, 0, 0, 0)
     if libc.syscall(_MOUNT_SETATTR, _WORKING_DIRECTORY, os.fsencode(place), _RECURSIVE, *attributes) < 0:
-        restrict(place, RDONLY)
+        restrict(place, flags)
 
 
 def seal_tree(place: str) -> None:

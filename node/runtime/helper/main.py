@@ -22,7 +22,7 @@ import sys
 import termios
 
 from node.runtime.helper import linux, namespaces, privileges
-from node.runtime.helper.kernel_files import DEVICES, mount_kernel_files
+from node.runtime.helper.kernel_files import DEVICES, mount_kernel_files, show_usual_devices
 from node.runtime.helper.root import OverlayRoot, Root
 from node.runtime.helper.spec import (
     COMMAND_GROUPS,
@@ -44,6 +44,7 @@ __all__ = ["main"]
 _MARKS = "QD_"
 _CONTAINER = "QD_CONTAINER_ID"
 _UMASK = 0o022
+_MOUNT_FLAGS = {"nodev": linux.NODEV, "noexec": linux.NOEXEC, "nosuid": linux.NOSUID}
 
 
 def main() -> None:
@@ -124,18 +125,20 @@ def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None
         # Open all sources before a mount covers them. A source from another mount namespace cannot be mounted.
         source = linux.open_beneath(volume, inside)
         # Resolve links of the host: /var/run may be /run. For an image, the agent has already resolved the links.
-        volumes.append((path if spec.image else os.path.realpath(path), source, mode, volume))
+        flags = sum({_MOUNT_FLAGS[word] for word in spec.mount_options.get(path, "").split()})
+        volumes.append((path if spec.image else os.path.realpath(path), source, mode, volume, flags))
     # The agent cannot read the environment of every process, so it also finds processes by the name of one mount.
     name = f"{_CONTAINER}={os.environ.get(_CONTAINER, '')}"
     root = OverlayRoot(spec) if spec.image else Root(spec.top, name)
     if spec.image:
         mount_kernel_files(root, spec, name, shared_memory)
     of_node = of_pod.rsplit("/", 3)[0] + "/"
-    for place, source, mode, volume in sorted(volumes, key=lambda one: one[0].count("/")):
-        is_device = stat.S_ISBLK(os.stat(volume).st_mode)  # not of a subPath, which a container could have created
-        no_devices = spec.image and "privileged" not in spec.flags and volume.startswith(of_node) and not is_device
+    for place, source, mode, volume, flags in sorted(volumes, key=lambda one: one[0].count("/")):
+        no_devices = spec.image and "privileged" not in spec.flags and not _may_be_opened(volume, of_node)
         own = volume.startswith(of_pod)
-        root.add(place, source, read_only=bool(mode), own=own, flags=linux.NODEV if no_devices else 0)
+        root.add(place, source, read_only=bool(mode), own=own, flags=flags | (linux.NODEV if no_devices else 0))
+        if no_devices and place == "/dev":
+            show_usual_devices(root)
         if mode == RECURSIVE and not own:  # the host mounts nothing inside the pod's own volumes
             linux.seal_tree(root.top + place)
     root.finish()
@@ -148,6 +151,15 @@ def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None
         os.makedirs(spec.cwd, exist_ok=True)
         if spec.ids[:1] == [0]:
             privileges.spare_apt_the_switch()
+
+
+def _may_be_opened(volume: str, of_node: str) -> bool:
+    """Return whether a volume is a device that an unprivileged container may open: one of ``volumeDevices``, or one
+    that every container has. Look at the whole volume and not at a subPath, which a container could have created."""
+    found = os.stat(volume)
+    if stat.S_ISBLK(found.st_mode):
+        return volume.startswith(of_node)
+    return stat.S_ISCHR(found.st_mode) and (os.major(found.st_rdev), os.minor(found.st_rdev)) in DEVICES.values()
 
 
 def _open_terminal(spec: StartSpec, agent: AgentSocket) -> None:

@@ -14,7 +14,7 @@ import os
 import select
 
 from node.runtime.helper import linux, privileges
-from node.runtime.helper.spec import IPC, NEW, NEW_SHARED, PIDS, SHARED_MEMORY, SYSCTL_FAILED, AgentSocket, StartSpec
+from node.runtime.helper.spec import IPC, NEW, NEW_SHARED, PIDS, SHARED_MEMORY, AgentSocket, StartSpec
 
 __all__ = ["enter_container", "enter_pod", "join_network", "narrow_users", "own_mounts", "shared_memory"]
 
@@ -89,7 +89,7 @@ def enter_pod(spec: StartSpec, agent: AgentSocket) -> None:
         _own_users(0, [0, 0] if spec.options.get("pod_users") == "root" else spec.ids)
     if ipc == NEW:
         linux.unshare(linux.NEWIPC)
-        _set_sysctls(spec.sysctls, agent)
+        _set_sysctls(spec.sysctls)
         agent.tell(IPC, descriptors=(_open("/proc/self/ns/ipc"),))
     if pids in (NEW, NEW_SHARED):
         linux.unshare(linux.NEWPID)
@@ -117,13 +117,13 @@ def narrow_users(ids: list[int], *, has_hostname: bool) -> None:
                 return
 
 
-def _set_sysctls(sysctls: dict[str, str], agent: AgentSocket) -> None:
+def _set_sysctls(sysctls: dict[str, str]) -> None:
     for name, value in sysctls.items():
         try:
             with open(f"/proc/sys/{name.replace('.', '/')}", "w") as file:
                 file.write(value)
         except OSError as error:
-            agent.tell(SYSCTL_FAILED, f"{name}: {error.strerror}")
+            raise OSError(error.errno, error.strerror, f"cannot set the sysctl {name}") from error
 
 
 def own_mounts(hostname: str) -> None:

@@ -14,7 +14,20 @@ import errno
 import os
 import stat
 
-from node.runtime.helper.linux import BIND, NODEV, NOSUID, PATH, RDONLY, REC, at, bind, mount, restrict, touch
+from node.runtime.helper.linux import (
+    BIND,
+    NODEV,
+    NOSUID,
+    PATH,
+    RDONLY,
+    REC,
+    at,
+    bind,
+    mount,
+    restrict,
+    restrict_tree,
+    touch,
+)
 from node.runtime.helper.spec import StartSpec
 
 __all__ = ["OverlayRoot", "Root"]
@@ -32,8 +45,8 @@ class Root:
         #: Directories in which new files are visible only to the container.
         self._ours = {"/"}
         self._volumes: list[str] = []
-        #: Mounts that get their flags after all volumes are mounted.
-        self._unfinished: list[tuple[str, int]] = []
+        #: Mounts that become read-only after all volumes are mounted.
+        self._unfinished: list[str] = []
         source = os.open("/", PATH)
         mount(name, top, "tmpfs", NOSUID | NODEV, f"mode=755,size={_PRIVATE_BYTES}")
         self._show(source, os.open(top, PATH))
@@ -57,7 +70,7 @@ class Root:
                     raise
 
     def add(self, path: str, source: int, *, read_only: bool = False, own: bool = False, flags: int = 0) -> None:
-        """Mount a directory or file at an absolute path without links, with further ``flags``.
+        """Mount a directory or file at an absolute path without links, with ``flags`` for all mounts in it.
 
         ``own`` says whether the source belongs to the pod. In this case, directories for further volumes can be created
         in it, even if the mount is read-only for the container.
@@ -66,12 +79,15 @@ class Root:
         bind(source, at(self.open(place, is_dir=stat.S_ISDIR(os.fstat(source).st_mode))))
         self._ours.discard(place)
         self._volumes.append(place)
-        if flags := flags | (RDONLY if read_only else 0):
-            mounted = at(os.open(self.top + place, PATH | os.O_NOFOLLOW))
-            if own:
-                self._unfinished.append((mounted, flags))
-            else:
-                restrict(mounted, flags)
+        if not (flags or read_only):
+            return
+        mounted = at(os.open(self.top + place, PATH | os.O_NOFOLLOW))
+        if flags:
+            restrict_tree(mounted, flags)
+        if read_only and own:
+            self._unfinished.append(mounted)
+        elif read_only:
+            restrict(mounted, RDONLY)
 
     def open(self, path: str, *, is_dir: bool = True) -> int:
         """Open a mount point at an absolute path without links. Create the path if it does not exist."""
@@ -94,8 +110,8 @@ class Root:
 
     def finish(self) -> None:
         """Make mounts read-only. Call this after all volumes are added."""
-        for mounted, flags in self._unfinished:
-            restrict(mounted, flags)
+        for mounted in self._unfinished:
+            restrict(mounted, RDONLY)
 
     def _step(self, parent: int, place: str, part: str, *, wants_dir: bool) -> int:
         """Open ``part`` in the directory ``place``. Create it if it does not exist."""

@@ -20,8 +20,6 @@ STARTED = "started"
 IPC, SHARED_MEMORY, PIDS = "ipc", "shm", "pids"
 #: The message has the agent's end of the container's terminal.
 TERMINAL = "terminal"
-#: The message has the name of a sysctl that could not be set, and the reason.
-SYSCTL_FAILED = "sysctl"
 #: The value of a namespace's option if the helper creates the namespace. A number is the descriptor of an existing one.
 NEW = "new"
 #: The value of the option ``PIDS`` for a new namespace that further containers will join.
@@ -32,7 +30,7 @@ COMMAND_OPTIONS, COMMAND_GROUPS = "HELPER_OPTIONS", "HELPER_GROUPS"
 SUPERVISED = "supervised"
 #: The mode of a mount that is read-only together with the mounts inside of it.
 RECURSIVE = "rro"
-_GROUPS = 15
+_GROUPS = 16
 
 
 def read_groups(descriptor: int) -> list[list[str]]:
@@ -67,6 +65,8 @@ class StartSpec:
         self.options, self.sysctls = mapping(groups[9]), mapping(groups[10])
         self.image_volumes, self.masked_paths, self.read_only_paths = groups[11:14]
         self.seccomp = "".join(groups[14])
+        #: Words such as ``noexec``, by the path of a mount.
+        self.mount_options = mapping(groups[15])
 
 
 class AgentSocket:

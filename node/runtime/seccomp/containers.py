@@ -6,6 +6,7 @@ import os
 from pathlib import Path, PurePosixPath
 
 from controlplane.base.errors import ConfigError
+from controlplane.kube.protections import seccomp_profile
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, SeccompProfile
 from node.runtime.base import CreateError
 from node.runtime.capabilities import capability_names
@@ -17,8 +18,7 @@ __all__ = ["filter_of", "profile_path", "requested_profile"]
 
 
 def requested_profile(pod: Pod, container: Container) -> SeccompProfile:
-    own = container.securityContext
-    return own.seccompProfile if own.HasField("seccompProfile") else pod.spec.securityContext.seccompProfile
+    return seccomp_profile(pod.metadata.annotations, pod.spec, container)
 
 
 def profile_path(requested: SeccompProfile, directory: Path) -> Path:
@@ -31,7 +31,8 @@ def profile_path(requested: SeccompProfile, directory: Path) -> Path:
 
 
 def filter_of(pod: Pod, container: Container, directory: Path) -> bytes:
-    """Return the BPF program for a container; empty: the container is unconfined. Raises CreateError."""
+    """Return the BPF program for a container; empty: the container is unconfined. Without libseccomp, the agent has
+    refused a pod with a profile, unless an earlier release has started that pod. Raises CreateError."""
     requested, context = requested_profile(pod, container), container.securityContext
     if requested.type not in ("RuntimeDefault", "Localhost") or context.privileged or not library.is_available():
         return b""

@@ -43,7 +43,7 @@ def is_available() -> bool:
     except OSError as error:
         why = f"{error}; install the package libseccomp2 or libseccomp, and restart the agent"
     if why:
-        log.warning("event=no_seccomp why=%r: pods run without their seccompProfile", why)
+        log.warning("event=no_seccomp why=%r: this node refuses pods with a seccompProfile", why)
     return not why
 
 

@@ -13,6 +13,7 @@ from controlplane.api.rules.core.pod_security import validate_app_armor
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import MIRROR_ANNOTATION, containers_of
+from controlplane.kube.protections import APP_ARMOR_PREFIX, SECCOMP_OF_POD, SECCOMP_PREFIX
 from controlplane.pb.k8s.core_v1_pb2 import AppArmorProfile, Pod, PodSpec
 
 __all__ = [
@@ -20,10 +21,6 @@ __all__ = [
     "validate_annotation_changes", "validate_pod_annotations", "validate_profiles_match",
 ]  # fmt: skip
 
-#: The name of a container follows these prefixes.
-APP_ARMOR_PREFIX: Final = "container.apparmor.security.beta.kubernetes.io/"
-SECCOMP_PREFIX: Final = "container.seccomp.security.alpha.kubernetes.io/"
-SECCOMP_OF_POD: Final = "seccomp.security.alpha.kubernetes.io/pod"
 _TOLERATIONS: Final = "scheduler.alpha.kubernetes.io/tolerations"
 _DELETION_COST: Final = "controller.kubernetes.io/pod-deletion-cost"
 _INTEGER: Final = re.compile(r"0|[1-9][0-9]{0,9}|-[0-9]{1,20}")

@@ -12,7 +12,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, PodSpec
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments
 from node.dns.pod_names import hostname_of, hosts_file
 from node.kubelet.container_config import ContainerConfigs
-from node.kubelet.ignored_fields import IGNORED_FIELDS, PodEnvironment, ignored_fields
+from node.kubelet.ignored_fields import IGNORED_FIELDS, ignored_fields
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pods import NodePods
 from node.network.podips import PodIPs
@@ -22,6 +22,7 @@ from tests.unit.node.support import AlwaysHealthy, NoSources, make_pod
 from tests.unit.node.virtual import VirtualClock
 
 STICK = "example.com/stick"
+IGNORED = {"schedulingGroup": {"podGroupName": "g"}}
 
 
 class Agent:
@@ -84,16 +85,15 @@ def pod_with(name="a", **spec):
 
 
 @pytest.mark.parametrize(
-    ("name", "is_strict", "outcome", "warning"),
+    ("name", "outcome", "warning"),
     [
-        ("kernel.msgmax", True, "SysctlForbidden", "SysctlForbidden"),
-        ("kernel.msgmax", False, "Running", "UnsafeSysctl"),
-        ("kernel/shm_rmid_forced", True, "Running", ""),
-        ("net.core.somaxconn", True, "Running", ""),
+        ("kernel.msgmax", "SysctlForbidden", "SysctlForbidden"),
+        ("kernel/shm_rmid_forced", "Running", ""),
+        ("net.core.somaxconn", "Running", ""),
     ],
 )
-async def test_only_a_strict_node_rejects_unsafe_sysctls(layout, name, is_strict, outcome, warning):
-    agent = Agent(layout, is_strict=is_strict, allowed_sysctls=["net.core.*"])
+async def test_unsafe_sysctls_are_rejected_unless_the_agent_allows_them(layout, name, outcome, warning):
+    agent = Agent(layout, allowed_sysctls=["net.core.*"])
     await agent.gets(pod_with(securityContext={"sysctls": [{"name": name}]}))
     await agent.pods.abandon()
     assert agent.outcomes() == [outcome]
@@ -101,7 +101,7 @@ async def test_only_a_strict_node_rejects_unsafe_sysctls(layout, name, is_strict
 
 
 async def test_a_pod_with_an_unsupported_volume_waits_with_the_reason(agent):
-    await agent.gets(pod_with(volumes=[{"name": "v", "volumeSource": {"csi": {"driver": "d"}}}], hostUsers=False))
+    await agent.gets(pod_with(volumes=[{"name": "v", "volumeSource": {"csi": {"driver": "d"}}}], **IGNORED))
     why = "this node's agent does not support spec.volumes[0].csi (driver d); the pod needs a kubelet"
     assert (agent.runtime.started, agent.outcomes()) == ([], ["Pending"])
     assert agent.statuses["a"].containerStatuses[0].state.waiting.message == why
@@ -157,10 +157,10 @@ def test_the_longest_grace_period_fits_a_duration_of_go():
 
 
 async def test_ignored_fields_cause_one_warning(agent):
-    await agent.gets(pod_with(hostUsers=False, securityContext={"seccompProfile": {"type": "RuntimeDefault"}}))
+    await agent.gets(pod_with(**IGNORED, securityContext={"seLinuxOptions": {"level": "s0"}}))
     agent.runtime.end("main-0", 1)
     await agent.clock.run_for(5)
-    without = "spec.securityContext.seccompProfile, spec.hostUsers"
+    without = "spec.securityContext.seLinuxOptions.level, spec.schedulingGroup"
     assert agent.warnings == [("FieldsIgnored", f"This node runs the pod without {without}")]
     assert len(agent.runtime.started) == 2
 
@@ -170,43 +170,25 @@ async def test_each_ephemeral_container_gets_one_warning_about_its_own_fields(ag
     common = {"image": "host", "command": ["sh"], "securityContext": {"privileged": True}}
     debuggers = [{"ephemeralContainerCommon": {"name": name, **common}} for name in "xy"]
     for count in counts:
-        await agent.gets(pod_with(hostUsers=False, ephemeralContainers=debuggers[:count]))
-    paths = ["hostUsers", *(f"ephemeralContainers[{number}].securityContext.privileged" for number in range(2))]
+        await agent.gets(pod_with(**IGNORED, ephemeralContainers=debuggers[:count]))
+    paths = ["schedulingGroup", *(f"ephemeralContainers[{number}].securityContext.privileged" for number in range(2))]
     assert agent.warnings == [("FieldsIgnored", f"This node runs the pod without spec.{path}") for path in paths]
 
 
 @pytest.mark.parametrize(
-    ("environment", "ignored"),
+    ("has_cri", "ignored"),
     [
-        (
-            PodEnvironment(),
-            (
-                "volumes[0].emptyDir.medium volumes[1].emptyDir.medium containers[0].securityContext.privileged "
-                "containers[0].securityContext.readOnlyRootFilesystem "
-                "securityContext.sysctls"
-            ),
-        ),
-        (PodEnvironment(cri=True, own_network=True, memory_volumes=True), "volumes[1].emptyDir.medium"),
+        (False, "volumes[1].emptyDir.medium containers[0].securityContext.privileged"),
+        (True, "volumes[1].emptyDir.medium"),
     ],
 )
-def test_the_ignored_fields_depend_on_the_runtime_and_the_image(environment, ignored):
-    context = {"privileged": True, "readOnlyRootFilesystem": True, "procMount": "Default", "seLinuxOptions": {}}
+def test_the_ignored_fields_depend_on_the_runtime_and_the_image(has_cri, ignored):
+    context = {"privileged": True, "procMount": "Default", "seLinuxOptions": {}}
     spec = PodSpec(
         volumes=[{"volumeSource": {"emptyDir": {"medium": medium}}} for medium in ("Memory", "HugePages")],
         containers=[{"image": image, "securityContext": context} for image in ("host", "nginx")],
-        securityContext={"sysctls": [{"name": "a"}], "appArmorProfile": {"type": "Unconfined"}},
     )
-    assert ignored_fields(spec, environment) == [f"spec.{path}" for path in ignored.split()]
-
-
-@pytest.mark.parametrize(
-    ("image", "has_library", "is_ignored"), [("web", True, False), ("web", False, True), ("host", True, True)]
-)
-def test_seccomp_profiles_need_an_image_and_the_library(image, has_library, is_ignored):
-    context = {"seccompProfile": {"type": "RuntimeDefault"}}
-    spec = PodSpec(containers=[{"image": image, "securityContext": context}, {"image": image}], securityContext=context)
-    paths = ["spec.containers[0].securityContext.seccompProfile", "spec.securityContext.seccompProfile"]
-    assert ignored_fields(spec, PodEnvironment(seccomp=has_library)) == (paths if is_ignored else [])
+    assert ignored_fields(spec, has_cri=has_cri) == [f"spec.{path}" for path in ignored.split()]
 
 
 def test_every_ignored_field_exists():

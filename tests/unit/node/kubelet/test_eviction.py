@@ -170,33 +170,21 @@ def test_a_real_machine_can_be_measured(layout: Layout) -> None:
 
 
 @pytest.mark.parametrize("main_limit", ["", "1Gi"])
-async def test_only_a_strict_node_evicts_for_the_limit_of_a_sidecar(node: SmallNode, main_limit: str) -> None:
-    pod, witness = make_pod("a"), make_pod("witness")
+async def test_a_pod_is_evicted_for_the_limit_of_a_sidecar(node: SmallNode, main_limit: str) -> None:
+    pod = make_pod("a")
     sidecar = pod.spec.initContainers.add(name="sidecar", image="host", command=["true"], restartPolicy="Always")
-    witness.spec.containers[0].name = "witness"
+    sidecar.resources.limits["ephemeral-storage"].string = "1Mi"
     if main_limit:
         pod.spec.containers[0].resources.limits["ephemeral-storage"].string = main_limit
-    limited = {"uid-a": sidecar, "uid-witness": witness.spec.containers[0]}
-    for container in limited.values():
-        container.resources.limits["ephemeral-storage"].string = "1Mi"
-    await node.machine.assigned(pod, witness)
-    for uid, container in limited.items():
-        (directory := node.machine.layout.container_dir(uid, container.name)).mkdir(parents=True, exist_ok=True)
-        (directory / "file").write_bytes(b"x" * 2 * MIB)
-    await node.until(lambda: "witness" in node.ended())
-    assert "a" not in node.ended()
-    node.machine.pods.is_strict = True
+    await node.machine.assigned(pod)
+    (directory := node.machine.layout.container_dir("uid-a", "sidecar")).mkdir(parents=True, exist_ok=True)
+    (directory / "file").write_bytes(b"x" * 2 * MIB)
     await node.until(lambda: "a" in node.ended())
     assert node.ended()["a"].startswith("Container sidecar exceeded")
 
 
-async def test_only_a_strict_node_counts_the_writable_layer_of_containerd(node: SmallNode) -> None:
+async def test_the_writable_layer_of_containerd_counts_for_the_limit(node: SmallNode) -> None:
     node.layers_mib["layered-0"] = 2
-    await node.run("1Mi", layered=1, witness=1)
-    (directory := node.machine.layout.container_dir("uid-witness", "witness")).mkdir(parents=True, exist_ok=True)
-    (directory / "file").write_bytes(b"x" * 2 * MIB)
-    await node.until(lambda: "witness" in node.ended())
-    assert "layered" not in node.ended()
-    node.machine.pods.is_strict = True
+    await node.run("1Mi", layered=1)
     await node.until(lambda: "layered" in node.ended())
     assert node.ended()["layered"].startswith("Container layered exceeded")

@@ -763,11 +763,12 @@ def test_containerd_mounts_images_itself_since_version_2_1() -> None:
 
 
 async def test_strict_groups_and_recursive_mounts_are_requested_and_reported(fake: FakeCri, start: Start) -> None:
-    assert (await start()).features == RuntimeFeatures()
+    plain = (await start()).features
+    assert (plain.groups_policy, plain.recursive_read_only) == (False, False)
     handlers = [{"features": {"recursive_read_only_mounts": True}}]
     fake.features = {"features": {"supplemental_groups_policy": True}, "runtime_handlers": handlers}
     runtime, pod = await start(), make_pod("a", image=IMAGE)
-    assert runtime.features == RuntimeFeatures(groups_policy=True, recursive_read_only=True)
+    assert runtime.features == RuntimeFeatures(groups_policy=True, recursive_read_only=True, lacking=plain.lacking)
     pod.spec.securityContext.supplementalGroupsPolicy = "Strict"
     await runtime.run_pod_sandbox(SandboxConfig("uid-a", "default", "a", "a", "", pod))
     mounts = [Mount("/v", Path("/v"), read_only=True, recursive=True)]

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from controlplane.base import user_namespaces
+from controlplane.kube.protections import Protection
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec
 from node.runtime import procs
 from node.runtime.base import ContainerConfig, ContainerInfo, ExecTimeoutError, ImageError, Mount, SandboxConfig
@@ -192,13 +193,10 @@ async def test_containers_without_an_image_and_their_commands_have_the_ipc_names
     assert seen.output.strip() == os.readlink(f"/proc/{second.pid}/ns/ipc") != os.readlink("/proc/self/ns/ipc")
 
 
-async def test_without_pid_namespaces_a_container_runs_and_its_pod_gets_a_warning(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_node_without_pid_namespaces_says_so(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MountNamespaces, "check_pids", lambda _: "/proc: Operation not permitted")
-    events: list[tuple[str, str, str]] = []
-    assert int(await host.prints("echo $$", tell=lambda *event: events.append(event))) > 1
-    assert [reason for kind, reason, _ in events if kind == "Warning"] == ["SharedProcesses"]
+    await host.runtime.find_features(is_routed=False)
+    assert "/proc: Operation not permitted" in host.runtime.features.lacking[Protection.OWN_PROCESSES]
 
 
 async def test_apt_does_not_switch_users_if_root_is_the_only_user(host: Host) -> None:
