@@ -78,7 +78,7 @@ def uidmap(role: MachineRole, host: Host) -> CheckReport:
 
 def tun_device(role: MachineRole, host: Host) -> CheckReport:
     """Check that the agent can open the device through which a helper carries the connections of a pod."""
-    device, effect = host.files / "dev/net/tun", "pods with images share the host's ports, and two of them may clash"
+    device, effect = host.files / "dev/net/tun", "pods with images get no network, and do not start"
     if os.access(device, os.R_OK | os.W_OK):
         return CheckReport("each pod with images can have its own ports")
     if device.exists():

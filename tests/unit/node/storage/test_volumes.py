@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -441,7 +440,7 @@ async def test_a_token_belongs_to_the_only_user_of_its_pod(volumes: Volumes, of_
     spec = volumes.pod.spec
     spec.MergeFrom(type(spec)(securityContext=of_pod, containers=[{"image": "web", "securityContext": of_second}]))
     spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "token"
-    await volumes._made.make(volumes.pod, replace(FACTS, is_strict=True))
+    await volumes.make()
     found = (volumes.path("v") / "token").stat()
     assert (found.st_mode & 0o777, found.st_uid, found.st_gid) == expected
 
@@ -554,18 +553,6 @@ async def test_a_container_without_a_limit_sees_that_of_its_pod(volumes: Volumes
         volumes.pod.spec.containers[0].resources.limits["memory"].string = own
     item = {"path": "limit", "resourceFieldRef": {"containerName": "main", "resource": "limits.memory"}}
     assert (await mounted_part(volumes, {"downwardAPI": {"items": [item]}}, "limit")).read_text() == seen
-
-
-@AS_ROOT
-@pytest.mark.parametrize(
-    ("context", "mode"), [({"runAsUser": 0}, 0o644), ({"fsGroup": 9}, 0o644), ({"runAsUser": 7}, 0o600)]
-)
-async def test_by_default_a_container_that_drops_root_can_read_its_token(volumes: Volumes, context, mode) -> None:
-    spec = volumes.pod.spec
-    spec.MergeFrom(type(spec)(securityContext=context, containers=[{"image": "web"}]))
-    spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "token"
-    await volumes.make()
-    assert volumes.held("v") == {"token": ("t1", mode)}
 
 
 async def test_all_files_of_variables_share_one_limit(volumes: Volumes) -> None:
