@@ -16,6 +16,7 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
 from controlplane.cli.certs_revoke import common_names, revoke_in_cluster
 from controlplane.cli.certs_roles import bind_role
+from controlplane.cli.certs_sharing import share_local_cluster
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.global_options import given_namespace
 from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
@@ -248,6 +249,8 @@ async def user(
         except OSError as error:
             raise ConfigError(f"cannot write {kubeconfig}: {error.strerror or error}") from error
         err.print(f"kubectl --kubeconfig {kubeconfig} auth whoami")
+    if who != ADMIN:
+        await share_local_cluster(pki.folder.parent, name)
     _print([issued])
 
 

@@ -71,8 +71,9 @@ def _escapes(rules: Sequence[Mapping[str, Any]], namespace: str, labels: Mapping
             {"*", *verbs} & {*one.get("verbs", ())} and {"*", *resources} & {*one.get("resources", ())} for one in rules
         )
 
-    if allows({"create", "update", "patch"}, _WORKLOADS) and labels.get(_ENFORCE) not in ("baseline", "restricted"):
-        remedy = f"run `kubectl label namespace {namespace} {_ENFORCE}=baseline`" if namespace else "add --namespace"
+    level = labels.get(_ENFORCE, "privileged" if namespace in ("", "kube-system") else "baseline")
+    if allows({"create", "update", "patch"}, _WORKLOADS) and level == "privileged":
+        remedy = "choose a namespace that enforces baseline" if namespace else "add --namespace"
         yield f"can start pods that read the files of machines, including the CA's key. To prevent that, {remedy}"
     if namespace in ("", "kube-system") and allows({"get", "list"}, {"secrets"}):
         yield "can read the Secrets in kube-system, including the secret and the credentials of the backups"

@@ -1,0 +1,28 @@
+"""A local cluster runs ``image: host`` at once, and enforces ``baseline`` once somebody else has access."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.support import WEB, cluster_up, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+COMMAND = "kubectl label namespace default pod-security.kubernetes.io/enforce=privileged"
+JOB = str(WEB.with_name("job.yaml"))
+
+
+def test_a_new_user_turns_the_default_on_and_the_owner_is_told_how_to_go_on(tmp_path: Path) -> None:
+    with cluster_up(tmp_path, "--replicas", "1", "--nodes", "1", "--port-base", "29500", "--apply", str(WEB)) as qd:
+        said = qd.ok("certs", "issue", "user", "alice", "--role", "edit", "-n", "default").stderr
+        assert "deployment default/web will get no new pods" in said
+        assert COMMAND in said
+        assert "CA's key" not in said
+
+        assert COMMAND in qd.ok("apply", "-f", JOB).stderr
+        wait_until(lambda: COMMAND in "".join(str(one) for one in qd.status()["problems"]), 60)
+
+        qd.ok("apply", "-f", "examples/privileged/default.yaml")
+        wait_until(lambda: "squares" in qd.ok("get", "pods").stdout, 60)
