@@ -229,6 +229,11 @@ class CliSettings:
             return None
         return cluster if set(endpoints) <= set(cluster.spec.endpoints) else None
 
+    def local_folder(self) -> Path | None:
+        """Return the folder of the local cluster, if the settings refer to it."""
+        cluster = self.local_at(self.endpoints)
+        return None if cluster is None else cluster.root
+
     def client(self) -> Client:
         """Return a client of the cluster. Close it when done."""
         endpoints = self.resolve_endpoints()

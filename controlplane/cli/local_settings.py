@@ -75,7 +75,11 @@ class LocalSettings:
         self._choices.check_readable(state.keyspace)
         if self.grants is None:
             self.grants = await decide_for_snapshot(
-                snapshot, self._cluster.pki, self._old_access, is_local=True, encryption=self._choices.encryption_config
+                snapshot,
+                self._cluster.pki,
+                self._old_access,
+                local_folder=self._cluster.root,
+                encryption=self._choices.encryption_config,
             )
         if (present := await self._present()) is None:
             return

@@ -41,20 +41,20 @@ old_access_option = click.option(
 )
 
 
-def review_file(snapshot: Path, pki: Pki, *, is_local: bool, encryption: Path | None) -> list[Reliance]:
+def review_file(snapshot: Path, pki: Pki, *, local_folder: Path | None, encryption: Path | None) -> list[Reliance]:
     """Review a plain snapshot file, with the users whose certificates are older than the file. Blocks."""
     from controlplane.holes.review import review_snapshot
     from controlplane.recovery.snapshot_file import describe_file
 
     users = pki.users(issued_before_ms=describe_file(snapshot)[0].header.created_at_ms)
-    return review_snapshot(snapshot, users, is_local=is_local, encryption=encryption)
+    return review_snapshot(snapshot, users, local_folder=local_folder, encryption=encryption)
 
 
 async def decide_for_snapshot(
-    snapshot: Path, pki: Pki, choice: OldAccess | None, *, is_local: bool, encryption: Path | None
+    snapshot: Path, pki: Pki, choice: OldAccess | None, *, local_folder: Path | None, encryption: Path | None
 ) -> list[Grant]:
     """Return the grants to write after a restore. Raises ConfigError if the owner has to decide first."""
-    found = await asyncio.to_thread(review_file, snapshot, pki, is_local=is_local, encryption=encryption)
+    found = await asyncio.to_thread(review_file, snapshot, pki, local_folder=local_folder, encryption=encryption)
     return decide(found, choice, err.print)
 
 
@@ -71,7 +71,11 @@ async def decide_for_local(cluster: LocalCluster, choice: OldAccess | None) -> l
         try:
             await _save_present_state(cluster, snapshot, is_serving=is_serving)
             found = await asyncio.to_thread(
-                review_snapshot, snapshot, cluster.pki.users(), is_local=True, encryption=local_encryption(cluster)
+                review_snapshot,
+                snapshot,
+                cluster.pki.users(),
+                local_folder=cluster.root,
+                encryption=local_encryption(cluster),
             )
         except QuarterdeckError as error:  # a start may be the repair, so it must be possible
             err.print(f"! cannot check whether anything relies on security holes of an earlier release: {error}")

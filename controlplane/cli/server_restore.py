@@ -115,7 +115,7 @@ async def restore_cluster(
             choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
             kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)
             grants = await decide_for_snapshot(
-                snapshot, pki_of(folder), old_access, is_local=False, encryption=choices.encryption_config
+                snapshot, pki_of(folder), old_access, local_folder=None, encryption=choices.encryption_config
             )
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, None if in_place and not survivors else survivors, recovery,

@@ -26,7 +26,7 @@ def describe(found: Sequence[Reliance]) -> Iterator[str]:
     for reliance in found:
         by_grant.setdefault(reliance.grant, []).append(reliance)
     if found:
-        yield "This release closes security holes, with these effects:"
+        yield "This release closes security holes. Each command below grants explicitly what a hole has allowed:"
     for grant, reliances in by_grant.items():
         for reliance in reliances:
             yield printable(f"- {reliance.subject}: {reliance.effect}")

@@ -76,12 +76,14 @@ class OldCluster:
         users: the holders of the valid certificates in this machine's folder ``pki``, except the administrator.
         is_local: whether ``qd local up`` runs the cluster.
         has_roles: False for the releases that gave every user full access without a binding.
+        is_shared: whether the folder of a local cluster shows that somebody else than its owner has access.
     """
 
     objects: Mapping[str, Sequence[Any]]
     users: Sequence[Identity] = ()
     is_local: bool = False
     has_roles: bool = True
+    is_shared: bool = False
 
     def all(self, kind: type[MessageT]) -> list[MessageT]:
         """Return new copies of all objects of a built-in kind."""

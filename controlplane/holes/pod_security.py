@@ -45,4 +45,8 @@ def _reliance(source: PodSource, namespaces: dict[str, Namespace]) -> Reliance |
 
 def _is_shared(cluster: OldCluster) -> bool:
     has_users = any(user.name != METRICS_READER for user in cluster.users)
-    return has_users or any(access_given_by(kind, obj) for kind in GRANTING for obj in cluster.all(kind.message))
+    return (
+        cluster.is_shared
+        or has_users
+        or any(access_given_by(kind, obj) for kind in GRANTING for obj in cluster.all(kind.message))
+    )

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.identity import Identity
+from controlplane.base.sharing import Sharing
 from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.outside_access import find_open_ingresses, find_open_load_balancers
 from controlplane.holes.pod_security import find_pods_refused_by_default
@@ -33,13 +35,14 @@ def review_snapshot(
     snapshot: Path,
     users: Sequence[Identity],
     *,
-    is_local: bool,
+    local_folder: Path | None,
     encryption: Path | None,
     is_of_old_replicas: bool = False,
 ) -> list[Reliance]:
     """Review a plain snapshot file, unless a leader of this release has written to its state.
 
     Args:
+        local_folder: the folder of the local cluster that will serve the state. None: machines will.
         encryption: the replicas' file of keys.
         is_of_old_replicas: review it in any case, because replicas with the holes serve that state.
 
@@ -50,25 +53,28 @@ def review_snapshot(
     if not is_of_old_replicas and any(one.key == ROLES_KEY and one.value == HOLES_CLOSED for one in keys):
         return []
     saved = contents_of((one for one in keys if not one.key.startswith(_SKIPPED)), encryption)
-    cluster = OldCluster(_by_kind(saved, ""), users, is_local, has_roles=bool(saved.roles))
+    cluster = replace(_old_cluster(saved, "", local_folder), users=users, has_roles=bool(saved.roles))
     return [*(reliance for find in FINDERS for reliance in find(cluster)), *_unreadable(saved)]
 
 
-def review_namespace(saved: Contents, namespace: str, *, is_local: bool) -> list[Reliance]:
+def review_namespace(saved: Contents, namespace: str, *, local_folder: Path | None) -> list[Reliance]:
     """Like :func:`review_snapshot`, but for the objects of one namespace."""
     if saved.roles == HOLES_CLOSED:
         return []
-    cluster = OldCluster(_by_kind(saved, namespace), is_local=is_local)
+    cluster = _old_cluster(saved, namespace, local_folder)
     return [reliance for find in FINDERS if find is not find_users_without_roles for reliance in find(cluster)]
 
 
-def _by_kind(saved: Contents, namespace: str) -> dict[str, list[Any]]:
-    """Sort the objects of a namespace, and those without one. An empty name means all namespaces."""
+def _old_cluster(saved: Contents, namespace: str, local_folder: Path | None) -> OldCluster:
+    """Take the objects of a namespace, and those without one. An empty name means all namespaces."""
     objects: defaultdict[str, list[Any]] = defaultdict(list)
     for which, obj in saved.objects.items():
         if not namespace or which.namespace in ("", namespace):
             objects[which.kind].append(obj)
-    return dict(objects)
+    if local_folder is None:
+        return OldCluster(objects)
+    sharing = Sharing(local_folder)
+    return OldCluster(objects, is_local=True, is_shared=sharing.is_recorded or bool(sharing.certified_users()))
 
 
 def _unreadable(saved: Contents) -> Iterator[Reliance]:

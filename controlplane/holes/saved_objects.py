@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 
 from controlplane.api.codec import to_dict
 from controlplane.api.patches.json_patch import json_patch
@@ -21,10 +22,10 @@ __all__ = ["settle_namespace"]
 
 
 def settle_namespace(
-    saved: Contents, namespace: str, choice: OldAccess | None, say: Callable[[str], None], *, is_local: bool
+    saved: Contents, namespace: str, choice: OldAccess | None, say: Callable[[str], None], *, local_folder: Path | None
 ) -> None:
     """Change ``saved`` as the owner has decided. Raises ConfigError if the owner has to decide first."""
-    for grant in decide(review_namespace(saved, namespace, is_local=is_local), choice, say):
+    for grant in decide(review_namespace(saved, namespace, local_folder=local_folder), choice, say):
         _change(saved, grant)
 
 

@@ -263,7 +263,7 @@ class _Run:
                 review_snapshot,
                 snapshot,
                 pki_of(self.folder).users(),
-                is_local=False,
+                local_folder=None,
                 encryption=self.folder / keys if keys else None,
                 is_of_old_replicas=is_released(self.before),
             )

@@ -1,4 +1,4 @@
-"""A local cluster of the last release, and its snapshot, are served only after the owner has decided about old access."""
+"""A local cluster of the last release, or its snapshot, is served only after the owner has decided about old access."""
 
 from __future__ import annotations
 
@@ -15,11 +15,15 @@ from tests.e2e.support import PATIENCE_S, Qd, wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 
 SHAPE = ("--replicas", "1", "--nodes", "1", "--port-base", "16200")
-POD = """
-apiVersion: v1
-kind: Pod
+SLEEPER = """
+apiVersion: apps/v1
+kind: Deployment
 metadata: {name: sleeper}
-spec: {terminationGracePeriodSeconds: 0, containers: [{name: main, image: host, command: [sleep, "600"]}]}
+spec:
+  selector: {matchLabels: {app: sleeper}}
+  template:
+    metadata: {labels: {app: sleeper}}
+    spec: {terminationGracePeriodSeconds: 1, containers: [{name: main, image: host, command: [sleep, "600"]}]}
 """
 GRANT_BOB = "kubectl create clusterrolebinding quarterdeck:user:bob --clusterrole=cluster-admin --user=bob"
 GRANT_POD = "kubectl label namespace default pod-security.kubernetes.io/enforce=privileged"
@@ -38,9 +42,9 @@ def qd(tmp_path, request):
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
 
-    (tmp_path / "pod.yaml").write_text(POD)
+    (tmp_path / "sleeper.yaml").write_text(SLEEPER)
     try:
-        old("local", "up", *SHAPE, "--store", request.param, "--apply", "pod.yaml")
+        old("local", "up", *SHAPE, "--store", request.param, "--apply", "sleeper.yaml")
         old("certs", "issue", "user", "bob", "--kubeconfig", "bob.yaml")
         assert bob_is_administrator(made)
         old("snapshot", "save", "old.qdsnap")
@@ -78,8 +82,8 @@ def test_a_start_and_each_restore_ask_first_and_grant_only_what_the_owner_choose
 
     qd.ok("local", "up", "--old-access=keep")
     wait_until(lambda: bob_is_administrator(qd), PATIENCE_S)
-    qd.ok("delete", "pod", "sleeper", "--yes")
-    qd.ok("apply", "-f", "pod.yaml")
+    qd.ok("scale", "deployment/sleeper", "--replicas", "2")
+    qd.ok("rollout", "status", "deployment/sleeper")
     qd.ok("snapshot", "save", "new.qdsnap")
     qd.ok("local", "down")
     qd.ok("local", "up")

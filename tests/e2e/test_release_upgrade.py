@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -84,11 +86,21 @@ class InstalledMachines(Machines):
         name, done = "m2", []
         while name:
             self.pip_install(name, *install)
+            if not done:
+                self.grant_what_the_upgrade_lists(name)
             said = self.qd(name, "upgrade")
             assert "nothing to do" not in said
             done.append(name)
             name = said.partition("next: ")[2][:2]
         assert sorted(done) == list(ALL)
+
+    def grant_what_the_upgrade_lists(self, name: str) -> None:
+        """The pods see the host's files. The upgrade stops for them, until the owner runs the command that it shows."""
+        refused = self.ask(name, *self.command(name), "upgrade")
+        assert "nothing was changed" in refused.stderr, refused.stderr
+        (command,) = re.findall(r"to keep that access: (.*)", refused.stderr)
+        granted = self.ask(name, *shlex.split(command), f"--kubeconfig={self.folder / name / 'kubeconfig'}")
+        assert granted.returncode == 0, granted.stderr
 
     def return_to(self, name: str, wheel: Path) -> None:
         """Follow the manual's steps for a downgrade. The signal is that of ``systemctl reload``."""

@@ -103,8 +103,13 @@ async def restore(
     if new_name is not None and (check_name_subdomain if claim else check_name_label)(new_name):
         raise ConfigError(f"--as {new_name!r}: must be a name of lower-case letters, digits and '-'")
     time_ms = None if to_time is None else parse_time_ms(to_time)
-    is_local = settings_of(context).local_at(settings_of(context).endpoints) is not None
-    settle = partial(settle_namespace, namespace=namespace, choice=old_access, say=err.print, is_local=is_local)
+    settle = partial(
+        settle_namespace,
+        namespace=namespace,
+        choice=old_access,
+        say=err.print,
+        local_folder=settings_of(context).local_folder(),
+    )
     async with settings_of(context).connected() as client:
         backups = await list_backups(client, (await current_status(client)).plan.place_id)
         target = namespace if claim else new_name or namespace

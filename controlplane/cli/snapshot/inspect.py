@@ -43,8 +43,9 @@ async def inspect(
     with scratch_folder() as scratch:
         found = materialize(location, key_file=key_file, scratch=scratch, say=err.print)
         contents = summary_of(found.path)
-        is_local = settings.local_at(settings.endpoints) is not None
-        reliances = review_file(found.path, settings.pki(), is_local=is_local, encryption=encryption_provider_config)
+        reliances = review_file(
+            found.path, settings.pki(), local_folder=settings.local_folder(), encryption=encryption_provider_config
+        )
     if output == "json":
         click.echo(json.dumps(_as_dict(contents, found.snapshot, found.entries_replayed), indent=2))
     else:

@@ -181,7 +181,7 @@ async def _restore_all(
 
             choices.check_readable(plan_of(path).state.keyspace)
         if await decide_for_snapshot(
-            path, settings.pki(), old_access, is_local=False, encryption=choices.encryption_config
+            path, settings.pki(), old_access, local_folder=None, encryption=choices.encryption_config
         ):
             raise ConfigError(
                 "--name starts no cluster, so it cannot run these commands. Give --old-access=end, and run them "
@@ -295,7 +295,7 @@ async def _restore_live(
         path,
         settings.pki(),
         old_access,
-        is_local=settings.local_at(endpoints) is not None,
+        local_folder=settings.local_folder(),
         encryption=choices.encryption_config,
     )
     await _wait_for_volumes(settings, force=force)
@@ -483,8 +483,7 @@ async def _restore_part(
     if not named and not in_namespace(contents, namespace):
         raise ConfigError(f"the snapshot has no namespace {namespace!r}")
     if not named:
-        is_local = settings.local_at(settings.endpoints) is not None
-        settle_namespace(contents, namespace, old_access, err.print, is_local=is_local)
+        settle_namespace(contents, namespace, old_access, err.print, local_folder=settings.local_folder())
     async with settings.connected() as client:
         request = " ".join(["snapshot", source.words(), *sorted(map(str, named))])
         record = await begin_record(client, namespace, request, no_undo=no_undo or dry_run)
