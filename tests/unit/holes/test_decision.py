@@ -23,7 +23,7 @@ FOUND = [Reliance("pod a", "is refused", LABEL), Reliance("pod c", "is lost"), R
 
 def test_without_a_decision_the_list_is_shown_and_the_command_stops():
     said = []
-    with pytest.raises(ConfigError, match="nothing was changed.*--old-access=keep"):
+    with pytest.raises(ConfigError, match=r"nothing was changed.*--old-access=keep"):
         decide(FOUND, None, said.append)
     assert said[1:] == [
         "- pod c: is lost",
