@@ -20,8 +20,8 @@ from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
-from controlplane.diagnosis.refused_pods import read_refusal_findings
 from controlplane.diagnosis.maintenance import LOCK_KEY, MaintenanceState
+from controlplane.diagnosis.refused_pods import read_refusal_findings
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.diagnosis.symptoms import agent_endpoints, symptom_of
 from controlplane.kube.objects import node_is_silent, pod_is_finished, pod_is_ready, queue_key
