@@ -79,7 +79,8 @@ async def _plan(client: Client, backup: VolumeBackup, wanted: PersistentVolumeCl
     if live.metadata.HasField("deletionTimestamp"):
         raise ConfigError(f"the claim {name} is being deleted; try again when it is gone")
     volume = live.spec.volumeName and await _get(client, VOLUMES, PersistentVolume, live.spec.volumeName)
-    if not volume or not is_local(volume):
+    # The claim's user may have written the name of any volume.
+    if not volume or not is_local(volume) or claim_of(volume) != name:
         raise ConfigError(f"the claim {name} exists without a volume of {LOCAL_PROVISIONER}; delete it, or use --as")
     if (order := order_of(volume)) is not None and not order.lost:
         raise ConfigError(f"the claim {name} is being restored or moved; see `qd backup status`")

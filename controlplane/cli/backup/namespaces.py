@@ -21,7 +21,14 @@ from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, PersistentVolume
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.objects.history import ClusterHistory, RunningCluster, SavedState
-from controlplane.recovery.objects.plan import find_live, is_deleted, is_retained, some_of, volume_id
+from controlplane.recovery.objects.plan import (
+    find_live,
+    is_deleted,
+    is_retained,
+    names_foreign_volume,
+    some_of,
+    volume_id,
+)
 from controlplane.recovery.objects.selection import CLAIM, history_owner, in_namespace, why_left_out
 from controlplane.recovery.objects.undo import UndoRecord
 from controlplane.recovery.place import BackupPlace, keys_of
@@ -142,6 +149,8 @@ async def choose_backups(
         bound = volume_id(claim := saved.objects[which])
         volume = read(saved.objects[bound], PersistentVolume) if bound in saved.objects else None
         if volume is None or not is_local(volume) or (is_excluded(claim) and choice.of_volume(volume) is None):
+            continue
+        if names_foreign_volume(saved, claim):
             continue
         volumes[which.name] = volume
         is_missing = record.namespace == namespace and await find_live(client, which, CLAIMS) is None

@@ -126,6 +126,13 @@ def volume_id(claim: Any) -> ObjectId:
     return ObjectId(VOLUME, "", at(to_dict(claim), "spec", "volumeName") or "")
 
 
+def names_foreign_volume(saved: Contents, claim: Any) -> bool:
+    """Whether a saved claim names a volume of another namespace. Its user may write any name there."""
+    which = volume_id(claim)
+    volume = read(saved.objects[which], PersistentVolume) if which in saved.objects else None
+    return volume is not None and volume.spec.claimRef.namespace not in ("", claim.metadata.namespace)
+
+
 async def is_retained(client: ApiClient, claim: ObjectId, volume: ObjectId) -> bool:
     """Whether the volume of a deleted claim still has its files, and no other claim has taken it."""
     found = await find_live(client, volume, VOLUMES)
@@ -331,6 +338,9 @@ class _Planner:
     async def _choose_volume(self, step: ObjectStep) -> None:
         which = volume_id(step.saved)
         if step.which.name not in (self._with_files or ()):
+            if not self._is_copy and names_foreign_volume(self._saved, step.saved):
+                step.notes.append(f"it waits for the volume {which.name} of another namespace, as it did at that time")
+                return
             if not self._is_copy and await self._has_retained_files(step.which, which):
                 step.volume = which.name
                 step.notes.append(f"it gets the retained volume {which.name} with its present files")

@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.errors import Code
+from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.cli.backup import claims
 from controlplane.client import AlreadyExistsError, NotFoundError, UnavailableError
 from controlplane.client.inprocess import InProcessClient
 from controlplane.kube.backups import VolumeBackup
+from controlplane.kube.encoding.messages import as_unstructured
 from tests.unit.api.support import Cluster
 
 BACKUP = VolumeBackup(capacity="1Mi", storage_class="local", reclaim_policy="Delete")
@@ -43,6 +44,16 @@ async def test_a_refused_claim_leaves_no_volume_and_keeps_the_existing_one(
     volumes = (await client.list(claims.VOLUMES)).items
     assert [one.metadata.name for one in volumes if not one.metadata.HasField("deletionTimestamp")] == [existing]
     assert await cluster.names("persistentvolumeclaims") == ["data"]
+
+
+async def test_a_claim_that_names_the_volume_of_another_namespace_is_not_restored_over_it(
+    client: InProcessClient,
+) -> None:
+    claim = claims.claim_for(BACKUP, "kube-public", "data")
+    claim.spec.volumeName = await create(client)
+    await client.create(as_unstructured(claim, "v1"))
+    with pytest.raises(ConfigError, match="exists without a volume"):
+        await claims._plan(client, BACKUP, claim)
 
 
 async def test_the_volume_stays_if_its_claim_may_have_been_created(
