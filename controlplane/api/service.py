@@ -40,6 +40,7 @@ from controlplane.base.long_steps import works_on
 from controlplane.base.open_streams import OpenStreams, StaleError, StreamKind
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import ApiError, FieldCause, bad_request
+from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -326,6 +327,9 @@ class ResourceService:
             await self._ask_webhooks(subresource, start, request)
             place = await self._api.running.find(start.namespace, start.pod, getattr(start, "container", None))
             await self._api.chain.pod_security.admit_connection(request, place.pod)
+            # The node may have another pod with this name. A static pod does not have the UID of its mirror pod.
+            meta = place.pod.metadata
+            start.pod_uid = "" if MIRROR_ANNOTATION in meta.annotations else meta.uid
             if place.container:
                 start.container = place.container
             where = f"{start.namespace}/{start.pod}"

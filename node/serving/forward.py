@@ -71,7 +71,7 @@ class Connections:
 
     def _worker(self, start: ForwardStart) -> PodWorker:
         worker = self._pods.find(start.namespace, start.pod)
-        if worker is None:
+        if worker is None or start.pod_uid not in ("", worker.pod.metadata.uid):
             raise StatusError(Code.NOT_FOUND, f"pod {start.namespace}/{start.pod} is not on this node")
         if worker.observed.stopped and not worker.running:  # another pod may have its address by now
             raise StatusError(Code.FAILED_PRECONDITION, f"pod {start.namespace}/{start.pod} has terminated")

@@ -24,6 +24,7 @@ from controlplane.api.admission.claims import (
 )
 from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
+from controlplane.api.admission.external_ips import check_external_ips
 from controlplane.api.admission.ingress_classes import IngressClasses
 from controlplane.api.admission.namespace_lifecycle import require_open_namespace
 from controlplane.api.admission.newcomers import GRANTING, Newcomers
@@ -75,10 +76,11 @@ class AdmissionChain:
         self.priorities = PodPriorities(store, kinds.of_resource("priorityclasses"), self.earlier_rules)
         self.ingress_classes = IngressClasses(store, kinds.of_resource("ingressclasses"))
         # Without certificates, every caller is an administrator and could set the label.
-        has_default = access.certificates and {"PodSecurity", "DefaultPodSecurity"}.isdisjoint(disabled)
+        has_default = access.certificates and "DefaultPodSecurity" not in disabled
         self.newcomers = Newcomers(store, access, local_folder if has_default else None)
         access.tokens.before_handing_out = self.newcomers.notice_token
-        self.pod_security = PodSecurity(store, access, self.newcomers if has_default else None)
+        is_enforced = has_default and "PodSecurity" not in disabled
+        self.pod_security = PodSecurity(store, access, self.newcomers if is_enforced else None)
         self.steps = tuple(step for step in self._all_steps(clock, rand) if step.plugin not in disabled)
         self._has_quotas = "ResourceQuota" not in disabled
         #: (operation, resource, subresource) → the mutating and the validating actions.
@@ -162,7 +164,10 @@ class AdmissionChain:
             Step(
                 "DefaultPodSecurity",
                 mutate={"CREATE,UPDATE,DELETE */*": lambda write: self.newcomers.notice_caller(write.request)},
-                validate=dict.fromkeys(_GRANTS, self.newcomers.notice_write),
+                validate={
+                    **dict.fromkeys(_GRANTS, self.newcomers.notice_write),
+                    "CREATE,UPDATE services": partial(check_external_ips, access, self.newcomers),
+                },
             ),
             Step("ResourceQuota"),  # a part of the transaction: see ``charge``
         )

@@ -160,11 +160,17 @@ class PodSecurity:
             return
         labels = (await self._store.require(_NAMESPACES, "", meta.namespace)).message().metadata.labels
         enforced = policies_of(_with_default(meta.namespace, labels), FieldErrors()).enforce
+        if enforced.level == _PRIVILEGED:
+            return
         policy = enforced._replace(level=_BASELINE)
-        if enforced.level != _PRIVILEGED and (found := _text(policy.violations(meta.annotations, pod.spec))):
-            why = f'only an administrator may enter a pod that violates PodSecurity "{policy}": {found}'
-            text = f'pods "{meta.name}" is forbidden: {why}. {_advice(meta.namespace, labels)}'
-            raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
+        if found := _text(policy.violations(meta.annotations, pod.spec)):
+            which = f'a pod that violates PodSecurity "{policy}": {found}'
+        elif MIRROR_ANNOTATION in meta.annotations:  # users can write a harmless mirror pod with the same name
+            which = "a static pod"
+        else:
+            return
+        text = f'pods "{meta.name}" is forbidden: only an administrator may enter {which}'
+        raise ApiError(Code.PERMISSION_DENIED, f"{text}. {_advice(meta.namespace, labels)}", reason="Forbidden")
 
     async def _may_choose_level(self, request: Request, namespace: str) -> bool:
         """Return whether a role of the whole cluster lets the caller change a Namespace."""

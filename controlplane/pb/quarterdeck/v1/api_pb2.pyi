@@ -1100,6 +1100,7 @@ class ExecStart(_message.Message):
     COMMAND_FIELD_NUMBER: _builtins.int
     STDIN_FIELD_NUMBER: _builtins.int
     TTY_FIELD_NUMBER: _builtins.int
+    POD_UID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     pod: _builtins.str
     container: _builtins.str
@@ -1108,6 +1109,8 @@ class ExecStart(_message.Message):
     """Whether the client sends standard input."""
     tty: _builtins.bool
     """Whether the command gets a terminal."""
+    pod_uid: _builtins.str
+    """If set, the pod must have this UID. The API server sets it for the node, and ignores the client's value."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: attach to the container's own process."""
@@ -1121,10 +1124,11 @@ class ExecStart(_message.Message):
         command: _abc.Iterable[_builtins.str] | None = ...,
         stdin: _builtins.bool = ...,
         tty: _builtins.bool = ...,
+        pod_uid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "container", b"container", "namespace", b"namespace", "pod", b"pod", "stdin", b"stdin", "tty", b"tty"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "container", b"container", "namespace", b"namespace", "pod", b"pod", "pod_uid", b"pod_uid", "stdin", b"stdin", "tty", b"tty"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1234,19 +1238,23 @@ class ForwardStart(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     POD_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
+    POD_UID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     pod: _builtins.str
     port: _builtins.int
+    pod_uid: _builtins.str
+    """If set, the pod must have this UID. The API server sets it for the node, and ignores the client's value."""
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         pod: _builtins.str = ...,
         port: _builtins.int = ...,
+        pod_uid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "pod", b"pod", "port", b"port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "pod", b"pod", "pod_uid", b"pod_uid", "port", b"port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

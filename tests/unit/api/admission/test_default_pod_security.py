@@ -50,8 +50,9 @@ class Replica(Gate):
     def __init__(self, folder: Path, *, is_local: bool, disabled: tuple[str, ...] = ()) -> None:
         folder.mkdir(exist_ok=True)
         super().__init__(folder)
+        self.agents = _Agents()
         self.cluster.api = ApiServer(
-            self.cluster.kv, clock=self.cluster.clock, agents=_Agents(), certificates=True,
+            self.cluster.kv, clock=self.cluster.clock, agents=self.agents, certificates=True,
             disabled_plugins=disabled, local_folder=folder if is_local else None,
         )  # fmt: skip
         self.handlers = HandlerTable([StatusInterceptor(SystemClock())])
@@ -84,10 +85,14 @@ class Replica(Gate):
 
 
 class _Agents:
+    def __init__(self) -> None:
+        self.uids: list[str] = []
+
     async def ask(self, *_: Any, **__: Any) -> Any:
         raise NotImplementedError
 
-    async def stream(self, *_: Any) -> Any:
+    async def stream(self, _node: Any, _method: str, inputs: Any) -> Any:
+        self.uids.append((await anext(inputs)).start.pod_uid)
         yield pb.ExecOutput()
 
 
@@ -183,6 +188,42 @@ async def test_a_pod_that_only_violates_restricted_can_be_entered(machine: Repli
     await machine.apply(labelled(**{ENFORCE: "restricted"}))
     await machine.apply(binding("edit", namespace="default"))
     await machine.enter(user("alice", ("quarterdeck:limited",)), "exec")
+
+
+async def test_a_forged_mirror_pod_does_not_lead_into_a_static_pod(machine: Replica):
+    await machine.apply(manifest("Node", "n1"))
+    await machine.apply(binding("edit", namespace="default"))
+    await machine.apply(pod({**PLAIN, "nodeName": "n1"}, annotations={MIRROR_ANNOTATION: "x"}), ALICE)
+    with pytest.raises(RefusedError, match="only an administrator may enter a static pod"):
+        await machine.enter(ALICE, "exec")
+
+
+@pytest.mark.parametrize("method", ["exec", "portforward"])
+async def test_the_node_learns_the_uid_of_the_pod_that_was_checked(machine: Replica, method: str):
+    await machine.apply(manifest("Node", "n1"))
+    await machine.apply(pod({**PLAIN, "nodeName": "n1"}))
+    await machine.enter(OWNER, method)
+    stored = await machine.cluster.api.get(pb.GetRequest(resource="pods", namespace="default", name="p"))
+    assert machine.agents.uids == [stored.pod.metadata.uid]
+
+
+async def test_a_role_in_the_namespace_cannot_take_the_traffic_of_other_addresses(machine: Replica):
+    def service_at(ips: list[str], *ports: int) -> Json:
+        return manifest(
+            "Service", "s", spec={"externalIPs": ips, "ports": [{"name": f"p{n}", "port": n} for n in ports]}
+        )
+
+    await machine.apply(binding("admin", namespace="default"))
+    with pytest.raises(RefusedError, match=r"spec\.externalIPs"):
+        await machine.apply(service_at(["192.0.2.1"], 80), ALICE)
+    await machine.apply(service_at(["192.0.2.1"], 80, 81))
+    await machine.apply(service_at(["192.0.2.1"], 80), ALICE)
+    for more in (service_at(["192.0.2.1"], 80, 22), service_at(["192.0.2.1", "192.0.2.2"], 80)):
+        with pytest.raises(RefusedError, match=r"spec\.externalIPs"):
+            await machine.apply(more, ALICE)
+    await machine.apply(binding("edit"))
+    machine.cluster.clock.advance(2)
+    await machine.apply(service_at(["192.0.2.2"], 22), ALICE)
 
 
 # -- in a local cluster ---------------------------------------------------------------------------------------------

@@ -92,6 +92,15 @@ async def test_it_leads_to_pods_of_this_node_and_says_what_does_not_listen() -> 
             assert refused.value.code is code
 
 
+async def test_it_does_not_lead_to_another_pod_with_the_same_name() -> None:
+    async def inputs() -> AsyncIterator[ForwardInput]:
+        yield ForwardInput(start=ForwardStart(namespace="default", pod="web", port=80, pod_uid="new"))
+
+    pods = SimpleNamespace(find=lambda *_: SimpleNamespace(pod=Pod(metadata={"uid": "old"})))
+    with pytest.raises(StatusError, match="is not on this node"):
+        await Connections(pods, None).carry(inputs(), None)
+
+
 async def test_only_a_pod_with_host_network_leads_to_the_machines_localhost() -> None:
     async def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"machine")
