@@ -30,6 +30,8 @@ def test_three_replicas_and_a_node_join_and_serve_on_when_the_first_machine_dies
     assert "survives the loss of none" in machines.wait_said("m2", "the replica votes")
     machines.type("m3", *machines.replica_command("m1"))
     assert "survives the loss of 1" in machines.wait_said("m3", "the replica votes")
+    assert [one["allows"] for one in json.loads(machines.qd("m3", "token", "list", "-o", "json"))] == [["node"]]
+    assert as_replica[-1] not in Path(f"/proc/{machines.command_pid('m2')}/cmdline").read_text()
     machines.qd("m1", "apply", "-f", "examples/privileged/default.yaml")
     machines.qd("m1", "apply", "-f", str(WEB))
     machines.qd("m1", "rollout", "status", "deployment/web", "--timeout", "100s")

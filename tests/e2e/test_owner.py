@@ -124,7 +124,7 @@ def test_expelled_machines_stop_their_pods_and_return_with_their_volumes(machine
 
 def test_restores_name_the_returning_bindings_and_revive_no_token(machines):
     machines.type_line("m1", "qd server")
-    machines.join_commands("m1")
+    unused, _ = machines.join_commands("m1")
     join_replica(machines, "m2", line := run(machines, "m1", "qd token create --replica").strip())
     start_writer(machines, "m2")
     assert "CA's key" in attempt(machines, "m2", "qd certs issue user bob --role edit -n default").stderr
@@ -143,6 +143,7 @@ def test_restores_name_the_returning_bindings_and_revive_no_token(machines):
     machines.type_line("m3", restore := f"qd server --restore old.qdsnap --cluster-keys {keys} --keep-node m2")
     assert binding in machines.wait_said("m3", " --node")
     run(machines, "m3", restore)
+    assert unused[-1][:6] not in run(machines, "m3", "qd token list"), "it may have been used after the snapshot"
     assert "@m3 restored the state" in run(machines, "m3", "qd timeline")
     assert "was revoked" in attempt(machines, "m4", line.replace(*map(machines.hosts.address, ("m1", "m3")))).stderr
     line = run(machines, "m3", "qd token create --replica").strip()
