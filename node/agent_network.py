@@ -10,6 +10,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
@@ -23,8 +25,10 @@ from controlplane.client.interface import ApiClient
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.network.drift import RULES, on_kernel_changes
+from controlplane.network.isolation import range_of
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
+from controlplane.network.policy_gate import FOLDER_VARIABLE, NodePolicies, PolicyGate, frontend_key, policy_folder
 from controlplane.network.stand_in import ProxyStandIn
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -34,17 +38,20 @@ from node.config import AgentConfig
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer, address_for
 from node.dns.pod_names import host_resolver
+from node.faults.headless import RELAYS
 from node.faults.server import FaultServer
 from node.ingress.process import IngressProcess, server_argv
 from node.ingress.view_relay import INGRESS_KINDS, ViewRelay
 from node.layout import Layout
 from node.network.pod_routes import make_local, pod_network_of
 from node.network.podips import PodIPs
-from node.policy.enforcer import PolicyEnforcer, limitation
+from node.policy.enforcer import PolicyEnforcer
+from node.policy.mechanisms import Mechanisms, why_container_unfiltered, why_process_unfiltered
 from node.proxy import nftables
+from node.proxy.balancer import Endpoint
 from node.proxy.follower import ServiceProxy
 from node.proxy.silence import SilentMachines
-from node.proxy.table import ZONE_LABEL, ProxyLocation, ports_of_api
+from node.proxy.table import ZONE_LABEL, ProxyLocation, is_ipv4, ports_of_api
 from node.proxy.userspace import UserspaceProxy
 from node.rules.static_pods import is_static
 from node.runtime.routed_networks import Routing
@@ -81,15 +88,31 @@ class AgentNetwork:
         self.view = view = NodeView(client, config.name, kinds_for(config), clock=clock, rand=rand)
         self._following: asyncio.Task[None] | None = None
         self._machines = pod_network_of(config, view, clock=clock, rand=rand, on_silence=on_silence)
+        self._policy_folder = policy_folder(config.state_dir)
+        self.gate = PolicyGate(self._policy_folder)
         self._ingress = IngressProcess(
-            view, config.host_ip, server_argv(config), clock=clock, rand=rand, silence=silence, relay=ViewRelay(view)
+            view,
+            config.host_ip,
+            server_argv(config),
+            clock=clock,
+            rand=rand,
+            silence=silence,
+            relay=ViewRelay(view),
+            variables={FOLDER_VARIABLE: str(self._policy_folder)},
         )
         self._stand_in = ProxyStandIn(config.state_dir)
         #: Exists if an agent with this state directory has used nftables.
         self._tables_record = config.state_dir / "proxy-table"
         self._proxy: ServiceProxy | None = None
         self._dns: DnsServer | None = None
-        self._policies: PolicyEnforcer | None = None
+        self._mechanisms = self._choose_mechanisms()
+        self._policies = PolicyEnforcer(
+            view,
+            self._mechanisms,
+            config.state_dir,
+            clock=clock,
+            report=lambda pod, why: events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
+        )
         self._addresses: AddressReporter | None = None
         self.faults: FaultServer | None = None
         self._warned = False
@@ -119,16 +142,48 @@ class AgentNetwork:
                 rand=rand,
                 has_bad_disk=has_bad_disk,
             )
-        if proxy.works_alone:
-            self._policies = PolicyEnforcer(
-                view,
-                config.name,
-                config.state_dir,
-                clock=clock,
-                report=lambda pod, why: events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
-                limitation=lambda: limitation(containers=self._containers),
-                is_routed=self.is_routed,
-            )
+        if not self._containers:
+            proxy.on_sync(self._policies.services_changed)
+
+    def _choose_mechanisms(self) -> Mechanisms:
+        config, layout = self._config, self._layout
+        table = ""
+        if self._has_nftables and (self._machines is not None or config.proxy_mode == "nftables"):
+            table = policy_table(config.name)
+        elif self._has_nftables and self._containers:  # local clusters share the kernel and the names of nodes
+            table = policy_table(f"{config.name}-{config.host_ip}")
+        return Mechanisms(
+            table,
+            why_container_unfiltered if self._containers else partial(why_process_unfiltered, layout),
+            file=self._policy_folder / f"{config.name}.json",
+            describe_node=self._describe_node,
+            frontends=self._frontends,
+            has_pod=lambda uid: layout.pod(uid).exists(),
+            has_started=lambda uid: self._containers or any(layout.records(uid).glob("*.json")),
+        )
+
+    def _describe_node(self) -> NodePolicies:
+        config = self._config
+        own = [one for one in (config.host_ip, self.resolver()) if is_ipv4(one)]
+        node = NodePolicies(
+            # A replica of a local cluster is at 127.0.0.1. The relays of chaos runs judge their connections themselves.
+            node_targets=[range_of(one) for one in (*own, "127.0.0.0/16", str(RELAYS))],
+            # Where pods can share the host's network without asking for it, the host's addresses prove nothing.
+            node_sources=own[:1] if self._containers or self.routing() is not None else (),
+            rewrites_sources=self._machines is not None and self._has_nftables,
+        )
+        if not self._ips.cidr:
+            return node
+        # Without --pod-network, the agent is not told the cluster's range. All default ranges have this size.
+        cluster = config.pod_network or f"{IPv4Network(self._ips.cidr).network_address}/16"
+        return replace(node, own_range=range_of(self._ips.cidr), cluster_range=range_of(cluster))
+
+    def _frontends(self) -> dict[str, Sequence[Endpoint]]:
+        """Return the endpoints of all Services, if pods can have network helpers."""
+        if self._proxy is None or self._containers:
+            return {}
+        found = self._proxy.endpoints().items()
+        return {frontend_key(one.ip, one.port, one.protocol): [x for x in ends if is_ipv4(x[0])] for one, ends in found}
 
     def _make_proxy(self, client: NodeView, clock: Clock, rand: Rand) -> ServiceProxy:
         config = self._config
@@ -139,7 +194,13 @@ class AgentNetwork:
         )
         if config.proxy_mode == "userspace":
             return UserspaceProxy(
-                client, clock=clock, rand=rand, report=self._report_service, place=place, silence=self._silence
+                client,
+                clock=clock,
+                rand=rand,
+                report=self._report_service,
+                place=place,
+                silence=self._silence,
+                gate=self.gate,
             )
         if (why := nftables.missing()) is not None:
             raise ConfigError(f"--proxy-mode nftables {why}")
@@ -173,8 +234,9 @@ class AgentNetwork:
 
     @property
     def problem(self) -> str:
-        """Why pods cannot reach each other or addresses cannot move, and what to do. Empty if they can."""
-        return "; ".join(part.problem for part in (self._machines, self._addresses) if part and part.problem)
+        """Why pods cannot reach each other, addresses cannot move or policies are not enforced, and what to do."""
+        parts = self._machines, self._addresses, self._policies
+        return "; ".join(part.problem for part in parts if part and part.problem)
 
     def why_no_traffic(self) -> str:
         """Return why a load balancer should avoid this node. Empty if it need not."""
@@ -198,11 +260,16 @@ class AgentNetwork:
         reach addresses outside the cluster."""
         if self._machines is None or not self._has_nftables or not self._ips.cidr:
             return None
-        return Routing(IPv4Network(self._ips.cidr)[1], self._machines.pod_mtu, self._isolate)
+        return Routing(IPv4Network(self._ips.cidr)[1], self._machines.pod_mtu, self.isolate)
 
     def is_routed(self, uid: str) -> bool:
         """Return whether a pod has a routed network."""
         return self._layout.routed_network(uid).exists()
+
+    async def isolate(self, pod: Pod, ip: str) -> str:
+        """Apply the NetworkPolicies of a pod that has got its network. Return why it may not start yet, or an empty
+        text. Static pods do not wait, because they must start without a replica."""
+        return "" if is_static(pod) or pod.spec.hostNetwork else await self._policies.isolate(pod, ip)
 
     # -- the steps of the agent's life ---------------------------------------------------------------------------------
 
@@ -215,7 +282,10 @@ class AgentNetwork:
     async def open_dns(self) -> None:
         """Start the DNS server unless it runs. Call this again later, because its port may have been in use."""
         if self._dns is not None:
+            before = self._dns.address
             await self._dns.start()
+            if self._dns.address != before:
+                self._policies.look_again()
 
     async def start(self) -> None:
         """Start to serve Services. The view runs until :meth:`stop`, because pods that end still need it."""
@@ -224,9 +294,7 @@ class AgentNetwork:
             await self.faults.start()
         if self._proxy is not None:
             await self._proxy.start()
-        if self._policies is None:
-            log.info("event=policies-not-enforced reason='NetworkPolicies need --proxy-mode nftables'")
-        else:
+        if self._has_kernel_proxy:
             with suppress(OSError):  # the disk may be full, and the agent must run even so
                 self._tables_record.touch()
 
@@ -238,6 +306,7 @@ class AgentNetwork:
         self._route_pods()
         if self._proxy is not None:
             self._proxy.look_again()
+        self._policies.look_again()
         self._warn_of_unreachable_pods()
 
     def set_alone(self, *, is_alone: bool) -> None:
@@ -249,16 +318,16 @@ class AgentNetwork:
             self._machines.expect_answers(always=is_alone)
 
     async def wait_policies(self) -> None:
-        """Wait until the kernel has the rules of the NetworkPolicies, if this node enforces them."""
-        if self._policies is not None:
-            await self._policies.enforced.wait()
+        """Wait until the rules of the NetworkPolicies apply."""
+        await self._policies.enforced.wait()
 
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
         parts = (self._machines, self._policies, self._addresses, self._ingress if self._config.proxy else None)
         guards = [self._machines.guard()] if self._machines is not None else []
-        if self._proxy is not None and self._policies is not None:
-            guards.append(on_kernel_changes(RULES, [self._proxy.check_table, self._policies.check_table], self._clock))
+        if self._mechanisms.table:
+            checks = [part.check_table for part in (self._proxy, self._policies) if part is not None]
+            guards.append(on_kernel_changes(RULES, checks, self._clock))
         await run_until_first(
             self._take_over(), self._fail_with_view(), *guards, *(part.run() for part in parts if part is not None)
         )
@@ -283,7 +352,7 @@ class AgentNetwork:
         """
         # A release from before the pod network would never update our tables, and they would hide its own proxy.
         keep_tables = _is_installed("policy/enforcer.py")
-        takes_dns = _is_installed("agent_network.py") or (keep_tables and self._policies is not None)
+        takes_dns = _is_installed("agent_network.py") or (keep_tables and self._has_kernel_proxy)
         if self._addresses is not None and not leave_pods and self._proxy is not None and self._proxy.is_serving:
             self._addresses.withdraw()
         if self.faults is not None:
@@ -293,8 +362,9 @@ class AgentNetwork:
             await self._dns.stop(hand_over=replaced and takes_dns)
         if self._proxy is not None:
             await self._proxy.stop(leave=leave_pods and keep_tables)
-        if self._policies is not None:
-            await self._policies.stop(leave=(leave_pods or keep_policies) and keep_tables)
+        await self._policies.stop(leave=(leave_pods or keep_policies) and keep_tables)
+        if not _is_installed("policy/mechanisms.py"):  # such a release would neither update the file nor pass its rules
+            self._policies.remove_file()
         if self._following is not None:
             self._following.cancel()
             await asyncio.wait([self._following])
@@ -305,9 +375,9 @@ class AgentNetwork:
 
     # -- inside --------------------------------------------------------------------------------------------------------
 
-    async def _isolate(self, pod: Pod, ip: str) -> bool:
-        """Return whether a new pod may start. Static pods do not wait, because they must start without a replica."""
-        return self._policies is None or is_static(pod) or await self._policies.isolate(pod, ip)
+    @property
+    def _has_kernel_proxy(self) -> bool:
+        return self._proxy is not None and self._proxy.works_alone
 
     async def _fail_with_view(self) -> None:
         await (asyncio.Event().wait() if self._following is None else asyncio.shield(self._following))
@@ -317,7 +387,7 @@ class AgentNetwork:
         if self._proxy is not None:
             await self._proxy.wait_serving()
         self._stand_in.stop()
-        if self._policies is None and self._has_nftables:
+        if not self._has_kernel_proxy and self._has_nftables:
             await self._remove_earlier_tables()
         await asyncio.Event().wait()
 
@@ -326,7 +396,7 @@ class AgentNetwork:
         of another cluster on this machine, but only one cluster can have a pod network."""
         if self._machines is None and not self._tables_record.exists():
             return
-        tables = proxy_table(self._config.name), policy_table(self._config.name)
+        tables = sorted({proxy_table(self._config.name), policy_table(self._config.name)} - {self._mechanisms.table})
         try:
             await asyncio.to_thread(MachineNetwork(self._layout.root / STATE_FOLDER).remove_tables, tables)
             self._tables_record.unlink(missing_ok=True)
@@ -355,10 +425,9 @@ class AgentNetwork:
 
 def kinds_for(config: AgentConfig) -> list[Any]:
     """Return the kinds in the view of an agent."""
-    kinds: list[Any] = [Node, EndpointSlice] if config.pod_network else []
+    kinds: list[Any] = [NETWORK_POLICIES, *([Node, EndpointSlice] if config.pod_network else [])]
     if config.proxy:
         kinds += [*INGRESS_KINDS, *([Namespace] if config.pod_network else [])]
-        kinds += [NETWORK_POLICIES] if config.proxy_mode != "userspace" else []
     return kinds
 
 

@@ -31,6 +31,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.grpc_client import GrpcClient
+from controlplane.network.policy_gate import PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.transport.tls import Reloader, TlsFiles
 from node.faults.server import FaultServer
@@ -48,7 +49,8 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, place: ProxyLocat
     stop = asyncio.Event()
     on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S + drain_s)
     async with GrpcClient(endpoints, field_manager="edge", credentials=tls, clock=clock, rand=rand) as client:
-        proxy = UserspaceProxy(client, clock=clock, rand=rand, report=_report, place=place, drain_s=drain_s)
+        gate = PolicyGate.of_environment()
+        proxy = UserspaceProxy(client, clock=clock, rand=rand, report=_report, place=place, drain_s=drain_s, gate=gate)
         renewal = asyncio.create_task(tls.run()) if tls is not None else None
         faults = FaultServer(proxy, clock)
         await faults.start()

@@ -25,7 +25,6 @@ import signal
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any, Final
@@ -48,7 +47,7 @@ from controlplane.client.replicas import follow_replicas
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
-from controlplane.network.plan import dns_address
+from controlplane.network.plan import dns_address, policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.transport.tls import Reloader, TlsFiles
@@ -56,7 +55,8 @@ from controlplane.views.node_view import NodeView
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer
 from node.dns.pod_names import host_resolver
-from node.policy.enforcer import PolicyEnforcer, limitation
+from node.policy.enforcer import PolicyEnforcer
+from node.policy.mechanisms import Mechanisms, why_container_unfiltered
 from node.proxy import nftables
 from node.proxy.silence import SilentMachines
 from node.proxy.table import ProxyLocation, ports_of_api
@@ -129,11 +129,10 @@ class KubeletNetwork:
         )
         self._policies = PolicyEnforcer(
             view,
-            settings.name,
+            Mechanisms(policy_table(settings.name), why_container_unfiltered),
             settings.state_dir,
             clock=clock,
             report=lambda pod, why: self._events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
-            limitation=partial(limitation, containers=True),
         )
 
     def why_not_ready(self) -> str | None:

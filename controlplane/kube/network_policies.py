@@ -7,22 +7,36 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
+from ipaddress import IPv4Network
 from typing import Any, Final
 
 from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.kinds import info_of
-from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
+from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, ObjectMeta
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
-    "NETWORK_POLICIES", "PeerGroup", "PolicyRule", "as_network_policy", "directions_of", "groups_of", "numbers_of_port",
-    "peer_groups", "policy_part_of",
+    "INGRESS_MEMBER", "INGRESS_NAMESPACE", "INGRESS_PEER", "NETWORK_POLICIES", "PeerGroup", "PolicyRule",
+    "as_network_policy", "directions_of", "groups_of", "ingress_pod", "numbers_of_port", "peer_groups",
+    "policy_part_of",
 ]  # fmt: skip
 
 #: The kind to pass to clients and caches. Its objects are ``Unstructured``.
 NETWORK_POLICIES: Final[Any] = info_of(NetworkPolicy)
+
+#: For policies, the Ingress of each node is a pod with these labels in this namespace.
+INGRESS_NAMESPACE: Final = "kube-system"
+_INGRESS_LABELS: Final = {"app.kubernetes.io/name": "quarterdeck-ingress"}
+#: The peer with which a policy allows the Ingress.
+INGRESS_PEER: Final = {
+    "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": INGRESS_NAMESPACE}},
+    "podSelector": {"matchLabels": _INGRESS_LABELS},
+}
+#: Precedes the address of an Ingress in a group. Agents up to 0.9.0 ignore such members.
+INGRESS_MEMBER: Final = "ingress "
 
 PolicyRule = tuple[Sequence[NetworkPolicyPeer], Sequence[NetworkPolicyPort]]
 
@@ -53,6 +67,8 @@ class PeerGroup:
         """Return the address of a selected pod, or ``ADDRESS PORT`` for each of its ports in the group."""
         if pod.spec.hostNetwork or not (address := pod.status.podIP):
             return ()
+        if pod.metadata.uid.startswith(INGRESS_MEMBER):
+            address = INGRESS_MEMBER + address
         return (address,) if self.port is None else tuple(f"{address} {n}" for n in numbers_of_port(pod, self.port))
 
 
@@ -98,6 +114,19 @@ def peer_groups(policy: NetworkPolicy) -> Iterator[PeerGroup]:
         for peers, ports in rules:
             for port in (None, *(one for one in ports if one.port.strVal and direction == "Egress")):
                 yield from groups_of(peers, policy.metadata.namespace, port)
+
+
+def ingress_pod(node: Node) -> Pod | None:
+    """Return the pod that stands for a node's Ingress, or None if the node can have no Ingress. Its address is the
+    first host address of the node's range, which no pod gets."""
+    try:
+        address = IPv4Network(node.spec.podCIDR)[1]
+    except (ValueError, IndexError):
+        return None
+    if node.metadata.annotations.get(PROXY_ANNOTATION) != "true":
+        return None
+    metadata = ObjectMeta(namespace=INGRESS_NAMESPACE, uid=INGRESS_MEMBER + node.metadata.name, labels=_INGRESS_LABELS)
+    return Pod(metadata=metadata, status=PodStatus(podIP=str(address)))
 
 
 def policy_part_of(pod: Pod) -> Pod:

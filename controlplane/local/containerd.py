@@ -21,6 +21,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +31,7 @@ from controlplane.base.directories import unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.private_files import write_private_text
 from controlplane.local.containerd_image import IMAGE, PAUSE, find_busybox, write_archive
+from controlplane.local.spec import NODES_MAX
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.cri.v1.runtime_pb2_grpc import RuntimeServiceStub
 
@@ -123,6 +125,8 @@ class Containerd:
         return {"PATH": _PATH}
 
     def _network_config(self) -> dict[str, object]:
+        # NetworkPolicies take an address in the range of each node for its Ingress, so pods get those above.
+        first = IPv4Network(self._pods)[256 * (NODES_MAX + 1) + 2]
         bridge = {
             "type": "bridge",
             "bridge": self._tag,
@@ -131,7 +135,7 @@ class Containerd:
             "ipam": {
                 "type": "host-local",
                 "dataDir": str(self._folder / "addresses"),
-                "ranges": [[{"subnet": self._pods}]],
+                "ranges": [[{"subnet": self._pods, "rangeStart": str(first)}]],
                 "routes": [{"dst": "0.0.0.0/0"}],
             },
         }

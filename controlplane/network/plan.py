@@ -18,6 +18,7 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -266,6 +267,8 @@ def filter_rules(plan: NetworkPlan) -> str:
       the tunnel get the tunnel's address.
     - A Service address is local, but it does not lead to programs of this machine that listen on all addresses.
     - Pods reach DNS at a loopback address of the machine, but not the programs on its 127.0.0.1.
+    - A process that relays a connection to a pod of another machine can send with the address of its client, which
+      it names as the priority of its socket. The Ingress and the userspace proxy do so for NetworkPolicies.
     - New connections to the pods of dead machines are refused. That expires, in case the agent stops.
     """
     machines = ", ".join(map(str, plan.machines))
@@ -295,11 +298,20 @@ table ip {FILTER_TABLE} {{
   chain postrouting {{
     type nat hook postrouting priority srcnat
     oifname "lo" accept
-    oifname "{TUNNEL}" ip saddr != {plan.cluster} masquerade fully-random
+{_relayed_sources(plan)}    oifname "{TUNNEL}" ip saddr != {plan.cluster} masquerade fully-random
     ip saddr {plan.cluster} ip daddr != {plan.cluster} ip daddr != 224.0.0.0/4 masquerade fully-random
   }}
 {_refusals(plan.dead)}}}
 """
+
+
+def _relayed_sources(plan: NetworkPlan) -> str:
+    if plan.pods is None or plan.pods.num_addresses == 1:
+        return ""
+    clients = islice(plan.pods.hosts(), 1 if plan.kernel_proxy else 2 ** (32 - _NODE_BITS))
+    sources = ", ".join(f"{int(ip) >> 16:x}:{int(ip) & 0xFFFF:x} : {ip}" for ip in clients)
+    relayed = f"fib saddr type local ip daddr {plan.cluster} ip daddr != {plan.pods}"
+    return f"    {relayed} snat to meta priority map {{ {sources} }}\n"
 
 
 def _refusals(dead: Sequence[IPv4Network]) -> str:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import SystemClock
+from controlplane.network.policy_gate import FOLDER_VARIABLE, policy_folder
 from controlplane.transport.tls import TlsFiles
 
 __all__ = ["ProxyStandIn"]
@@ -47,6 +48,7 @@ class ProxyStandIn:
         #: Contains the process ID, and is locked while the process runs.
         self._record = state_dir / "stand-in.pid"
         self._log = state_dir / "stand-in.log"
+        self._policies = policy_folder(state_dir)
         self._clock = SystemClock()
 
     def start(self, endpoints: Sequence[str], tls: TlsFiles | None, node: str, address: str) -> None:
@@ -56,7 +58,8 @@ class ProxyStandIn:
             if self._pid() and self._clock.wall_ms() / 1000 - self._record.stat().st_mtime < _FRESH_S:
                 return
             self.stop()
-            self._spawn(endpoints, tls, {"QD_EDGE_NODE": node, "QD_EDGE_ADDRESS": address})
+            variables = {"QD_EDGE_NODE": node, "QD_EDGE_ADDRESS": address, FOLDER_VARIABLE: str(self._policies)}
+            self._spawn(endpoints, tls, variables)
             if not self._serves():
                 log.warning("event=stand_in_not_serving log=%s: Services fail until the next agent runs", self._log)
         except (OSError, subprocess.SubprocessError) as error:

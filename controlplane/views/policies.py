@@ -21,9 +21,9 @@ from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.client.caches import Cache
 from controlplane.kube.labels import Labels, Predicate, compile_selector
-from controlplane.kube.network_policies import PeerGroup, as_network_policy, peer_groups, policy_part_of
+from controlplane.kube.network_policies import PeerGroup, as_network_policy, ingress_pod, peer_groups, policy_part_of
 from controlplane.kube.objects import pod_is_finished, queue_key
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, ObjectMeta
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -145,6 +145,14 @@ class PolicyIndex:
         if pod.spec.nodeName or (old is not None and old.spec.nodeName):  # a restore can unbind a pod
             is_placed = new is not None and bool(new.spec.nodeName) and not pod_is_finished(new)
             self._new_pods[pod.metadata.namespace, pod.metadata.uid] = new if is_placed else None
+            self.changed.set()
+
+    def node_changed(self, old: Node | None, new: Node | None) -> None:
+        """Note a change of a Node. Its Ingress can be a peer."""
+        before = ingress_pod(old) if old is not None else None
+        after = ingress_pod(new) if new is not None else None
+        if before != after and (pod := after or before) is not None:
+            self._new_pods[pod.metadata.namespace, pod.metadata.uid] = after
             self.changed.set()
 
     async def update(self) -> None:

@@ -24,7 +24,7 @@ from controlplane.client.informer import Informer, version_of
 from controlplane.kube.kinds import info_of
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.kube.objects import queue_key
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
 from controlplane.views.contents import KINDS, NODES, OWN_NODE, POLICIES, SHARED_PARTS, own_part_of_node
 from controlplane.views.policies import PolicyIndex
@@ -189,6 +189,7 @@ class ViewPublisher:
         if self._index is None:
             policies, namespaces, pods = map(self._cache, (NETWORK_POLICIES, Namespace, Pod))
             self._index = PolicyIndex(policies, namespaces, pods, self._clock)
+            self._cache(Node).on_change(self._index.node_changed)
             self._has_index.set()
         return self._index
 
@@ -200,6 +201,7 @@ class ViewPublisher:
             await self._caches[POLICIES].wait_synced()
             if self._lists_pods or len(self._caches[POLICIES]):
                 await self._cache(Namespace).wait_synced()
+                await self._cache(Node).wait_synced()
                 await self._cache(Pod).wait_synced()
 
     async def _catch_up(self, revisions: Mapping[str, int]) -> None:

@@ -17,6 +17,7 @@ from typing import Final
 
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import Probe
 from node.kubelet.probes import ProbeResult, ProbeTarget, RealProber
 from node.runtime.base import ContainerInfo, Runtime
@@ -58,8 +59,10 @@ class PausedContainers:
 class PatientProber(RealProber):
     """Runs no probe in a paused container, and repeats a probe that a pause may have disturbed."""
 
-    def __init__(self, runtime: Runtime, pauses: PausedContainers, clock: Clock) -> None:
-        super().__init__(runtime)
+    def __init__(
+        self, runtime: Runtime, pauses: PausedContainers, clock: Clock, gate: PolicyGate = NO_POLICIES
+    ) -> None:
+        super().__init__(runtime, gate)
         self._pauses = pauses
         self._pause_clock = clock
 

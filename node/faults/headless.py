@@ -15,10 +15,10 @@ from typing import Final
 from node.dns.dns_message import A, DnsRecord
 from node.proxy.userspace import UserspaceProxy
 
-__all__ = ["relayed_record"]
+__all__ = ["RELAYS", "relayed_record"]
 
 #: No other part of a local cluster uses these addresses.
-_RELAYS: Final = ipaddress.IPv4Network("127.24.0.0/13")
+RELAYS: Final = ipaddress.IPv4Network("127.24.0.0/13")
 
 
 async def relayed_record(proxy: UserspaceProxy, record: DnsRecord, client_ip: str) -> DnsRecord:
@@ -31,7 +31,7 @@ async def relayed_record(proxy: UserspaceProxy, record: DnsRecord, client_ip: st
     ports = [port for one in slices for port in one.ports]
     if ip not in members or client_ip in members or {port.protocol or "TCP" for port in ports} != {"TCP"}:
         return record
-    relay = _RELAYS[zlib.crc32(f"{namespace}/{name}/{ip}".encode()) % _RELAYS.num_addresses]
+    relay = RELAYS[zlib.crc32(f"{namespace}/{name}/{ip}".encode()) % RELAYS.num_addresses]
     try:
         for port in ports:
             await proxy.relay(f"{namespace}/{name}", str(relay), (ip, port.port))

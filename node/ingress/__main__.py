@@ -25,6 +25,7 @@ from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.replicas import follow_replicas
+from controlplane.network.policy_gate import PolicyGate
 from controlplane.transport.tls import Reloader, TlsFiles
 from controlplane.views.node_view import NodeView
 from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, answer_agent
@@ -81,6 +82,7 @@ async def _serve(
             clock=clock,
             rand=rand,
             silence=silence,
+            gate=PolicyGate.of_environment(name),
         )
         renewal = [tls.run()] if tls is not None else []
         replicas = [follow_replicas(view, client.pool, clock=clock, rand=rand)] if discover else []

@@ -7,6 +7,7 @@ trailers, and loses an answer that arrives while it still writes the request.
 from __future__ import annotations
 
 import asyncio
+import errno
 import re
 import socket
 import struct
@@ -19,6 +20,8 @@ from multidict import CIMultiDict, MultiMapping
 
 from controlplane.base.http_forwarding import READ_BYTES, options_of
 from controlplane.base.low_ports import on_host
+from controlplane.network.allowances import Flow
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy.balancer import Endpoint
 
 __all__ = ["AnswerHead", "BackendConnection", "BadAnswerError", "ConnectionPool", "has_clear_framing", "reset_on_close"]
@@ -29,6 +32,8 @@ HEAD_BYTES_MAX: Final = 128 * 1024
 POOLED_MAX: Final = 1024
 #: Idle connections are closed before the 5 s after which many servers close them.
 _POOLED_S: Final = 4.0
+#: Older connections get no further requests, so that a new NetworkPolicy also applies under steady traffic.
+_REUSED_S: Final = 5.0
 
 _TEXT: Final = r"[^\x00-\x08\x0a-\x1f\x7f]*"
 _STATUS_LINE: Final = re.compile(rf"HTTP/1\.([01]) +([1-9][0-9][0-9])(?: ({_TEXT}))?")
@@ -67,6 +72,7 @@ class BackendConnection:
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
+        self.created_s = asyncio.get_running_loop().time()
         self.endpoint = endpoint
         #: The number of bytes that have arrived since the last request began.
         self.received = 0
@@ -76,7 +82,12 @@ class BackendConnection:
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    async def connect(self) -> None:
+    async def connect(self, gate: PolicyGate) -> None:
+        """Connect as the Ingress that NetworkPolicies know."""
+        source = gate.ingress_source()
+        if not gate.allows(Flow(source, *self.endpoint, "tcp")):
+            raise PermissionError(errno.EACCES, "the pod's NetworkPolicies do not allow the Ingress")
+        gate.choose_source(self._socket, source, self.endpoint[0])
         await asyncio.get_running_loop().sock_connect(self._socket, on_host(*self.endpoint))
 
     def close(self, *, reset: bool = False) -> None:
@@ -179,7 +190,8 @@ class BackendConnection:
 class ConnectionPool:
     """The idle connections to all endpoints."""
 
-    def __init__(self) -> None:
+    def __init__(self, gate: PolicyGate = NO_POLICIES) -> None:
+        self.gate = gate
         self._idle: dict[Endpoint, dict[BackendConnection, asyncio.TimerHandle]] = {}
         self._count = 0
 
@@ -195,8 +207,8 @@ class ConnectionPool:
         return None
 
     def put(self, connection: BackendConnection) -> None:
-        """Keep a connection for a few seconds. If the pool is full, close the connection."""
-        if self._count >= POOLED_MAX:
+        """Keep a connection for a few seconds. If the pool is full or the connection is old, close it."""
+        if self._count >= POOLED_MAX or asyncio.get_running_loop().time() - connection.created_s > _REUSED_S:
             connection.close()
             return
         timer = asyncio.get_running_loop().call_later(_POOLED_S, self._close, connection)

@@ -107,7 +107,7 @@ class Exchange:
             async with self._deadline:
                 if reused is None:
                     self._deadline.reschedule(asyncio.get_running_loop().time() + connect_s)
-                    await connection.connect()
+                    await connection.connect(pool.gate)
                 if self.is_abandoned:
                     raise TimeoutError
                 self._note_progress()

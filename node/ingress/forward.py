@@ -17,6 +17,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from controlplane.base.clock import Clock
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.ingress.backends import NoBackendError
 from node.ingress.connections import ConnectionPool
 from node.ingress.exchange import Exchange, SentResponse
@@ -56,10 +57,10 @@ class _Search:
 class IngressForwarder:
     """The HTTP client for all backends."""
 
-    def __init__(self, clock: Clock, silence: SilentMachines) -> None:
+    def __init__(self, clock: Clock, silence: SilentMachines, gate: PolicyGate = NO_POLICIES) -> None:
         self._clock = clock
         self._silence = silence
-        self._pool = ConnectionPool()
+        self._pool = ConnectionPool(gate)
         self._outliers = Outliers()
         self._running: dict[Exchange, _Search] = {}
         silence.on_change(self._leave_silent_machines)

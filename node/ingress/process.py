@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
 
@@ -62,7 +62,7 @@ class IngressProcess:
 
     The process gets the silent machines on its standard input, one line for each change. It ends when that input is
     closed, which also happens if the agent is killed. It writes a dot to its standard output every second.
-    ``relay`` passes the agent's view on to it.
+    ``relay`` passes the agent's view on to it. ``variables`` are added to its environment.
     """
 
     def __init__(
@@ -75,7 +75,9 @@ class IngressProcess:
         rand: Rand,
         silence: SilentMachines | None = None,
         relay: ViewRelay | None = None,
+        variables: Mapping[str, str] | None = None,
     ) -> None:
+        self._variables = variables or {}
         self._relay = relay
         self._argv = argv
         self._clock = clock
@@ -182,7 +184,7 @@ class IngressProcess:
                 [*self._argv, *(["--stale-lists"] if self.lists_stale else [])],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env={**os.environ, **{name: str(one.fileno()) for name, one in sockets.items()}},
+                env={**os.environ, **self._variables, **{name: str(one.fileno()) for name, one in sockets.items()}},
                 pass_fds=[one.fileno() for one in sockets.values()],
                 start_new_session=True,  # so the process does not get the Ctrl-C that is meant for the agent
             )

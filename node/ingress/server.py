@@ -31,6 +31,8 @@ from controlplane.base.slow_readers import wait_until_sent
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
+from controlplane.network.allowances import Flow
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.backends import IngressBackends, NoBackendError
@@ -96,9 +98,11 @@ class IngressServer:
         rand: Rand,
         ports: tuple[int, int] = (HTTP_PORT, HTTPS_PORT),
         silence: SilentMachines | None = None,
+        gate: PolicyGate = NO_POLICIES,
     ) -> None:
         silence = silence or SilentMachines()
         self._ports = dict(zip(("http", "https"), ports, strict=True))
+        self._gate = gate
         self._events = events
         self._clock = clock
         self._changed = asyncio.Event()
@@ -106,7 +110,7 @@ class IngressServer:
         self._backends = IngressBackends(client, silence, clock=clock, rand=rand)
         self._certificates = IngressCertificates(read_secret, events, clock)
         self._policies = IngressPolicies(events)
-        self._forwarder = IngressForwarder(clock, silence)
+        self._forwarder = IngressForwarder(clock, silence, gate)
         self.metrics = IngressMetrics(clock)
         self._http = _LimitedServer(self)
         self._routes = IngressRoutes()
@@ -156,6 +160,8 @@ class IngressServer:
     async def _answer(
         self, request: web.BaseRequest, route: IngressRoute, counted: CountedRequest
     ) -> web.StreamResponse:
+        if not self._gate.allows_egress(_flow_of(request)):
+            raise web.HTTPForbidden(text="the NetworkPolicies of the client do not allow the Ingress\n")
         policy = self._policies.of(route.ingress)
         if policy.restriction is not None:
             raise web.HTTPForbidden(text="this server cannot enforce the access rules of the Ingress\n")
@@ -257,6 +263,12 @@ class IngressServer:
     def _tell_all(self, reason: str, message: str) -> None:
         for ingress in self._ingresses.values():
             self._events.event(ingress, "Warning", reason, message)
+
+
+def _flow_of(request: web.BaseRequest) -> Flow:
+    """Return a request as NetworkPolicies see it. The kernel lets every pod connect to the Ingress of its own node."""
+    own_ip, _ = request.get_extra_info("sockname", ("0.0.0.0", 0))
+    return Flow(request.remote or "", own_ip, HTTPS_PORT if request.secure else HTTP_PORT, "tcp")
 
 
 async def _answer_whole(server: IngressServer, request: web.BaseRequest) -> web.StreamResponse:

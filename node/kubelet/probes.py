@@ -14,7 +14,8 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from enum import Enum
 from string import punctuation
@@ -30,10 +31,12 @@ from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from controlplane.base.text import printable
 from controlplane.kube.encoding.schema import kubernetes_version
+from controlplane.network.policy_gate import AGENT_SOURCE, NO_POLICIES, PolicyGate, bind_source
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Probe
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 from node.rules.environment import expand
 from node.runtime.base import ContainerRuntimeError, ExecTimeoutError, Runtime
+from node.runtime.network_helper import relay_connection
 
 __all__ = [
     "ProbeKind",
@@ -207,14 +210,19 @@ async def _check(prober: Prober, probe: Probe, target: ProbeTarget, tries: int) 
 class RealProber:
     """Runs probes over the network and through the container runtime. Call :meth:`close` at the end."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, gate: PolicyGate = NO_POLICIES) -> None:
         self._runtime = runtime
-        self._http: aiohttp.ClientSession | None = None
+        self._gate = gate
+        #: By the source address.
+        self._http: dict[str, aiohttp.ClientSession] = {}
 
     async def close(self) -> None:
-        if self._http is not None:
-            await self._http.close()
-            self._http = None
+        while self._http:
+            await self._http.popitem()[1].close()
+
+    def _source(self, host: str, target: ProbeTarget) -> str:
+        """Return the address from which a probe passes the NetworkPolicies of its own pod. Empty: any."""
+        return AGENT_SOURCE if host == target.ip and self._gate.is_isolated_here(target.ip) else ""
 
     async def check(self, probe: Probe, target: ProbeTarget) -> ProbeResult:
         """Probe a container once. If the probe cannot be run, the result is unknown, and the message is the reason."""
@@ -225,7 +233,7 @@ class RealProber:
                 return await self._get(handler.httpGet, target, timeout_s, "probe")
             if handler.HasField("tcpSocket"):
                 host = handler.tcpSocket.host or target.ip
-                return await _connect(host, target.port(handler.tcpSocket.port), timeout_s)
+                return await _connect(host, target.port(handler.tcpSocket.port), timeout_s, self._source(host, target))
             if handler.HasField("exec"):
                 # As in Kubernetes, only literal values replace $(NAME) here.
                 variables = {one.name: one.value for one in target.container.env}
@@ -234,7 +242,9 @@ class RealProber:
                 return ProbeResult(result.exit_code == 0, result.output.strip() or f"exit code {result.exit_code}")
             if handler.HasField("grpc"):
                 host, port = on_host(target.ip, handler.grpc.port)
-                return await _ask_health(_address(host, port), handler.grpc.service, timeout_s)
+                address = _address(host, port)
+                async with _relayed(host, port) if self._source(host, target) else nullcontext(address) as via:
+                    return await _ask_health(address, via, handler.grpc.service, timeout_s)
         except ExecTimeoutError as error:
             return ProbeResult(ok=False, message=f"command timed out: {error}")
         except (ValueError, ContainerRuntimeError) as error:
@@ -254,20 +264,22 @@ class RealProber:
         address = _address(action.host or target.ip, target.port(action.port))
         at = url = f"{(action.scheme or 'HTTP').lower()}://{address}{_request_target(action.path)}"
         headers = _headers(action, purpose)
-        if self._http is None:
+        source = self._source(action.host or target.ip, target)
+        if source not in self._http:
             # Do not reuse connections, because a probe tests whether the container accepts a *new* client.
-            self._http = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(force_close=True, limit=0),
+            self._http[source] = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(force_close=True, limit=0, local_addr=(source, 0) if source else None),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
                 auto_decompress=False,
                 timeout=aiohttp.ClientTimeout(total=None),
             )
+        http = self._http[source]
         is_answered = False
         try:
             async with asyncio.timeout(timeout_s):
                 for _ in range(_REDIRECTS_MAX):
-                    async with self._http.get(_moved(at), headers=headers, allow_redirects=False, ssl=False) as answer:
+                    async with http.get(_moved(at), headers=headers, allow_redirects=False, ssl=False) as answer:
                         location = answer.headers.get("Location", "") if answer.status in _REDIRECTS else ""
                         at = urljoin(at, quote(location, safe=punctuation, errors="surrogateescape"))
                         # A redirect to another host is not followed, because that host's health does not matter.
@@ -327,12 +339,35 @@ def _moved(url: str) -> URL:
     return parsed if port == (parsed.port or 0) else parsed.with_port(port)
 
 
-async def _ask_health(address: str, service: str, timeout_s: float) -> ProbeResult:
+@asynccontextmanager
+async def _relayed(host: str, port: int) -> AsyncIterator[str]:
+    """Yield an address that relays one connection from :data:`AGENT_SOURCE`, because gRPC cannot choose its source."""
+    loop = asyncio.get_running_loop()
+
+    async def carry() -> None:
+        with suppress(OSError):  # gRPC reports the closed connection
+            client, _ = await loop.sock_accept(listener)
+            with client, socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as server:
+                bind_source(server, AGENT_SOURCE)
+                await loop.sock_connect(server, (host, port))
+                await relay_connection(client, server)
+
+    with socket.create_server((AGENT_SOURCE, 0)) as listener:
+        listener.setblocking(False)
+        carrying = asyncio.create_task(carry())
+        try:
+            yield _address(*listener.getsockname())
+        finally:
+            carrying.cancel()
+            await asyncio.wait([carrying])
+
+
+async def _ask_health(address: str, via: str, service: str, timeout_s: float) -> ProbeResult:
     """Probe with gRPC's health protocol, without TLS. Each probe opens a new channel, because it tests whether the
     container accepts a new client."""
     agent = f"kube-probe/{kubernetes_version()}"
     options = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1), ("grpc.primary_user_agent", agent))
-    async with grpc.aio.insecure_channel(address, options=options) as channel:
+    async with grpc.aio.insecure_channel(via, options=(*options, ("grpc.default_authority", address))) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",
             request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
@@ -348,7 +383,7 @@ async def _ask_health(address: str, service: str, timeout_s: float) -> ProbeResu
     return ProbeResult(name == "SERVING", f"service unhealthy (responded with {name!r})")
 
 
-async def _connect(host: str, port: int, timeout_s: float) -> ProbeResult:
+async def _connect(host: str, port: int, timeout_s: float, source: str) -> ProbeResult:
     refused: OSError | None = None
     try:
         async with asyncio.timeout(timeout_s):
@@ -356,7 +391,9 @@ async def _connect(host: str, port: int, timeout_s: float) -> ProbeResult:
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
             for *_, address in found:
                 try:
-                    _, writer = await asyncio.open_connection(*on_host(str(address[0]), port))
+                    _, writer = await asyncio.open_connection(
+                        *on_host(str(address[0]), port), local_addr=(source, 0) if source else None
+                    )
                 except OSError as error:
                     refused = refused or error
                 else:

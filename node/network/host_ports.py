@@ -19,6 +19,7 @@ from typing import Final
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import ContainerPort, Pod, PodStatus
 from node.proxy.balancer import Balancer
 from node.proxy.tcp import TcpFrontend
@@ -58,7 +59,9 @@ class HostPorts:
         own_network: bool = False,
         shared_ip: str = "",
         is_routed: Callable[[str], bool] = lambda _uid: False,
+        gate: PolicyGate = NO_POLICIES,
     ) -> None:
+        self._gate = gate
         self._is_routed = is_routed
         self._shared_ip = shared_ip if shared_ip != host_ip else ""
         self._host_ip = host_ip
@@ -124,7 +127,7 @@ class HostPorts:
         balancer.update(((pod_ip, port.containerPort),), 0)
         said = ""
         while True:
-            frontend = frontend_of(ip, port.hostPort, balancer, self._clock, shared=False)
+            frontend = frontend_of(ip, port.hostPort, balancer, self._clock, shared=False, gate=self._gate)
             try:
                 await frontend.start()
                 break

@@ -22,6 +22,7 @@ from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy import metrics
+from node.proxy.balancer import Endpoint
 from node.proxy.health_checks import HealthChecks
 from node.proxy.silence import SilentMachines
 from node.proxy.table import (
@@ -96,6 +97,7 @@ class ServiceProxy(ABC):
         self._noted_silence = self._silence.copy()
         #: The keys of Services that have changed, or whose EndpointSlices have changed.
         self._changed: set[str] = set()
+        self._claimed: set[Frontend] = set()
         self._dirty = asyncio.Event()
         self._serving = asyncio.Event()
         self._health_checks = HealthChecks(self._table.place.ip, self._warn)
@@ -202,6 +204,10 @@ class ServiceProxy(ABC):
         """Return the Service ports that have this address."""
         return self._table.ports_at(ip)
 
+    def endpoints(self) -> dict[Frontend, Sequence[Endpoint]]:
+        """Return the endpoints of all frontends."""
+        return {one: port.endpoints or port.remote for one in self._claimed if (port := self._table.get(one))}
+
     def has_failed_at(self, ip: str) -> bool:
         """Whether a port of this address could not be opened."""
         return False
@@ -284,6 +290,8 @@ class ServiceProxy(ABC):
                 self._report_ports_of_api(service)
             port = service.spec.healthCheckNodePort if service is not None else 0
             await self._health_checks.update(key, port, endpoints_here(slices, self._table.place.node))
+        self._claimed -= frontends
+        self._claimed.update(one for one in frontends if self._table.get(one) is not None)
         return frontends
 
     def _report_ports_of_api(self, service: Service) -> None:

@@ -9,7 +9,8 @@ connection passes these rules. The kernel remembers the result for the others.
   clients from the set after the timeout.
 - Without endpoints, connections are refused, as by a closed port.
 - Connections to addresses for external clients get this node's address as their source, so that answers return through
-  this node. Under the policy Local, the endpoint is on this node, and sees the client's address. If the node has no
+  this node. The node's own pods keep their address, by which NetworkPolicies know them.
+  Under the policy Local, the endpoint is on this node, and sees the client's address. If the node has no
   endpoint, the frontend is in the map ``shortcuts``, which only the node's own programs and pods use.
 - Connections between containers of this node also get this node's address, and so do all connections that leave through
   the interface on which they arrived. Otherwise a pod could not connect to itself, and a network bridge would send
@@ -26,8 +27,8 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from controlplane.network.plan import BRIDGE, POD_LINKS
 from controlplane.network.plan import MASQUERADE_MARK as _MARK
-from controlplane.network.plan import POD_LINKS
 from controlplane.network.plan import proxy_table as table_name
 from node.proxy.table import Frontend, ServicePort, is_ipv4
 
@@ -134,7 +135,7 @@ def _added(frontend: Frontend, new: ServicePort) -> Iterator[str]:
     if new.sources:
         yield f"add rule @@ {chain} ip saddr != {{ {', '.join(_networks(new.sources))} }} drop"
     if new.external and not new.local:
-        yield f"add rule @@ {chain} meta mark set meta mark or {_MARK}"
+        yield f'add rule @@ {chain} iifname != "{POD_LINKS}*" iifname != "{BRIDGE}" meta mark set meta mark or {_MARK}'
     if new.affinity_s:
         for ip, port in endpoints:
             own = f"{chain}/{ip}/{port}"

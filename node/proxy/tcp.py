@@ -11,13 +11,14 @@ import asyncio
 import logging
 import socket
 import struct
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from typing import Protocol, cast
 
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from controlplane.kube.api_service import NAME, NAMESPACE
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.handshakes import first_to_answer, peek_hello
@@ -54,8 +55,17 @@ class TcpFrontend:
     :meth:`reset`."""
 
     def __init__(
-        self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True, anywhere: bool = False
+        self,
+        ip: str,
+        port: int,
+        balancer: Balancer,
+        clock: Clock,
+        *,
+        shared: bool = True,
+        anywhere: bool = False,
+        gate: PolicyGate = NO_POLICIES,
     ) -> None:
+        self._gate = gate
         self.balancer = balancer
         self.service = ""
         self.interceptor: Interceptor | None = None
@@ -174,8 +184,8 @@ class TcpFrontend:
     async def _connect(self, client: socket.socket, client_ip: str) -> RelaySide | None:
         if self.service == _API and len(self.balancer.endpoints) > 1 and (hello := await peek_hello(client)):
             return await self._connect_to_replica(client, client_ip, hello)
-        for endpoint in self.balancer.candidates(client_ip, self._clock.monotonic()):
-            backend = await self._try(endpoint)
+        for endpoint in self._candidates(client_ip):
+            backend = await self._try(client_ip, endpoint)
             if backend is not None:
                 self.balancer.connected(client_ip, endpoint, self._clock.monotonic())
                 return backend
@@ -183,8 +193,11 @@ class TcpFrontend:
             metrics.CONNECT_RETRIES.inc()
         return None
 
+    def _candidates(self, client_ip: str) -> Iterator[Endpoint]:
+        return self._gate.allowed(client_ip, self.balancer.candidates(client_ip, self._clock.monotonic()), "tcp")
+
     async def _connect_to_replica(self, client: socket.socket, client_ip: str, hello: bytes) -> RelaySide | None:
-        candidates = list(self.balancer.candidates(client_ip, self._clock.monotonic()))
+        candidates = list(self._candidates(client_ip))
         if (found := await first_to_answer(candidates, hello)) is None:
             return None
         endpoint, connection = found
@@ -197,13 +210,16 @@ class TcpFrontend:
         loop = asyncio.get_running_loop()
         return (await loop.create_connection(lambda: RelaySide(self._sides, endpoint[0]), sock=connection))[1]
 
-    async def _try(self, endpoint: Endpoint) -> RelaySide | None:
+    async def _try(self, client_ip: str, endpoint: Endpoint) -> RelaySide | None:
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, backend = await loop.create_connection(
-                    lambda: RelaySide(self._sides, endpoint[0]), *on_host(*endpoint)
-                )
+            with ExitStack() as on_failure:
+                sock = on_failure.enter_context(socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+                self._gate.choose_source(sock, client_ip, endpoint[0])
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    await loop.sock_connect(sock, on_host(*endpoint))
+                on_failure.pop_all()
+            _, backend = await loop.create_connection(lambda: RelaySide(self._sides, endpoint[0]), sock=sock)
         except (OSError, TimeoutError) as error:
             log.debug("event=connect-failed endpoint=%s:%d reason=%s", *endpoint, error)
             return None

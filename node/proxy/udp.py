@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Coroutine
+from contextlib import ExitStack
 from typing import cast
 
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.shared_ports import listening_socket, why_contested
@@ -29,8 +31,17 @@ class UdpFrontend:
     """Forwards datagrams of one frontend. A session belongs to a client's address and port."""
 
     def __init__(
-        self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True, anywhere: bool = False
+        self,
+        ip: str,
+        port: int,
+        balancer: Balancer,
+        clock: Clock,
+        *,
+        shared: bool = True,
+        anywhere: bool = False,
+        gate: PolicyGate = NO_POLICIES,
     ) -> None:
+        self._gate = gate
         self.balancer = balancer
         self._anywhere = anywhere
         self._shared = shared
@@ -114,16 +125,19 @@ class UdpFrontend:
     async def _open(self, client: Address) -> None:
         loop = asyncio.get_running_loop()
         now_s = self._clock.monotonic()
-        endpoint = next(self.balancer.candidates(client[0], now_s), None)
+        endpoint = next(self._gate.allowed(client[0], self.balancer.candidates(client[0], now_s), "udp"), None)
         waiting = self._waiting.pop(client, [])
         if endpoint is None:
             metrics.FAILED.labels("no-endpoint").inc()
             return
         self._waiting[client] = waiting
         try:
-            _, session = await loop.create_datagram_endpoint(
-                lambda: _Session(self, client, endpoint, now_s), remote_addr=on_host(*endpoint)
-            )
+            with ExitStack() as on_failure:
+                sock = on_failure.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+                self._gate.choose_source(sock, client[0], endpoint[0])
+                sock.connect(on_host(*endpoint))
+                on_failure.pop_all()
+            _, session = await loop.create_datagram_endpoint(lambda: _Session(self, client, endpoint, now_s), sock=sock)
         except OSError:
             self.balancer.failed(endpoint, now_s)
             metrics.FAILED.labels("no-endpoint").inc()

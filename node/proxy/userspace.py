@@ -20,6 +20,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ObjectSource
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.follower import Reporter, ServiceProxy
@@ -49,7 +50,9 @@ class UserspaceProxy(ServiceProxy):
         place: ProxyLocation | None = None,
         drain_s: float | None = None,
         silence: SilentMachines | None = None,
+        gate: PolicyGate = NO_POLICIES,
     ) -> None:
+        self._gate = gate
         self._drain_s = DRAIN_S if drain_s is None else drain_s
         super().__init__(client, clock=clock, rand=rand, report=report, place=place, silence=silence)
         self._frontends: dict[Frontend, TcpFrontend | UdpFrontend] = {}
@@ -100,7 +103,7 @@ class UserspaceProxy(ServiceProxy):
     async def relay(self, service: str, ip: str, endpoint: Endpoint) -> None:
         """Serve an endpoint's port at another address until the proxy stops. Raises OSError."""
         if (frontend := Frontend(ip, endpoint[1], "TCP")) not in self._frontends:
-            running = TcpFrontend(ip, endpoint[1], Balancer(0), self._clock)
+            running = TcpFrontend(ip, endpoint[1], Balancer(0), self._clock, gate=self._gate)
             running.service, running.interceptor = service, self._interceptor
             running.balancer.update((endpoint,), 0)
             await running.start()
@@ -131,7 +134,7 @@ class UserspaceProxy(ServiceProxy):
         if running is None:
             kind = TcpFrontend if frontend.protocol == "TCP" else UdpFrontend
             balancer = Balancer(self._rand.randint(0, 1_000_000))
-            running = kind(frontend.ip, frontend.port, balancer, self._clock, anywhere=wanted.external)
+            running = kind(frontend.ip, frontend.port, balancer, self._clock, anywhere=wanted.external, gate=self._gate)
         running.balancer.update(wanted.endpoints, wanted.affinity_s, wanted.sources, wanted.ending)
         try:
             await running.start()

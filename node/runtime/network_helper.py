@@ -22,6 +22,9 @@ Connections to the pod: the ports on which the pod's programs listen are open at
 ports refuse connections, as probes and Services expect. TCP servers see the address of their client, except for the
 host's 127.0.0.1, which they would trust as their own.
 
+Connections in both directions must pass the NetworkPolicies; see ``controlplane.network.policy_gate``. Forbidden
+packets of the pod are dropped. A forbidden client is reset, because the host's kernel has already accepted it.
+
 The variable ``QD_LOW_PORTS`` has the lowest port that the agent may open, and the number that is added to lower ports
 on the host. See ``controlplane.base.low_ports``.
 
@@ -51,11 +54,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+if __name__ == "__main__":  # isolated mode has only the standard library in its path
+    sys.path.append(str(Path(__file__).parents[2]))
+
+from controlplane.network.allowances import Flow
+from controlplane.network.policy_gate import NO_POLICIES, PolicyGate, bind_source, is_local
+
 _NEWNET, _NEWUSER = 0x40000000, 0x10000000
 #: The ioctl that opens the user namespace to which a namespace belongs.
 _GET_USERNS = 0xB701
 _TUNSETIFF, _TUN, _NO_PACKET_INFO = 0x400454CA, 0x0001, 0x1000
-_BIND_ADDRESS_NO_PORT = 24
 _SOCK_DIAG = 4
 _NEWLINK, _NEWADDR, _DELADDR, _NEWROUTE, _NEWRULE = 16, 20, 21, 24, 32
 #: The mark of connections in which this process has the address of a client, and the number of their routing table.
@@ -302,6 +310,8 @@ class _Pump:
         self._loop.add_reader(source, self._read)
 
     def _read(self) -> None:
+        if self.done.done():  # cancelled
+            return
         try:
             self._rest = self._source.recv(_CHUNK_BYTES)
             if not self._rest:
@@ -340,7 +350,7 @@ class _Pump:
         self.done.set_exception(error)
 
 
-async def _relay(one: socket.socket, other: socket.socket) -> None:
+async def relay_connection(one: socket.socket, other: socket.socket) -> None:
     """Copy bytes in both directions until both connections have ended. If one connection fails, reset both."""
     loop = asyncio.get_running_loop()
     for side in (one, other):
@@ -379,7 +389,7 @@ class _Flows:
 
         Args:
             key: identifies the client and the server.
-            connect: opens a socket for the first datagram of a client to a server.
+            connect: opens a socket for the first datagram of a client to a server. An OSError drops the datagram.
             answer: receives the datagrams that the server sends back.
             refuse: is called if the server's port is closed.
         """
@@ -421,8 +431,11 @@ class _Flows:
 class _FromPod:
     """Carries the connections and datagrams that the pod sends through its TUN device."""
 
-    def __init__(self, device: int, address: str, inside: socket.socket) -> None:
+    def __init__(self, device: int, address: str, inside: socket.socket, gate: PolicyGate = NO_POLICIES) -> None:
         """``inside`` is a socket in the namespace that listens on :data:`_RELAY_PORT` at the pod's address."""
+        self._gate = gate
+        #: Whether the test connection may pass.
+        self.is_checking = True
         self._device = device
         self._address = address
         self._inside = inside
@@ -471,24 +484,31 @@ class _FromPod:
             if rewrite is not None and (not begins or packet[size + 4 : size + 8] == rewrite.sequence):
                 rewrite.apply(packet)
                 self._write(packet)
-            elif begins and ends not in self._connecting:
+            elif begins and ends not in self._connecting and self._may_begin(ends, "tcp"):
                 self._later(self._connect(ends, packet))
             elif not begins and not packet[size + 13] & _RST:
                 self._write(refusal(packet))
+
+    def _may_begin(self, ends: bytes, protocol: str) -> bool:
+        """Judge a flow by the pod's own address, whatever source its packet names."""
+        target = socket.inet_ntoa(ends[4:8])
+        flow = Flow(self._address, target, int.from_bytes(ends[10:12], "big"), protocol)
+        return (self.is_checking and target == _CHECK_ADDRESS) or self._gate.lets_out(flow)
 
     def _to_host(self, kind: int, ends: bytes) -> tuple[socket.socket, _Address]:
         """Return a new socket of the host for a connection of the pod, and the address of the destination."""
         target = _on_host(socket.inet_ntoa(ends[4:8]), int.from_bytes(ends[10:12], "big"))
         sock = socket.socket(socket.AF_INET, kind)
         sock.setblocking(False)
-        if target[0].startswith("127.") and self._address.startswith("127."):
-            # Servers see the address of the pod.
-            sock.setsockopt(socket.IPPROTO_IP, _BIND_ADDRESS_NO_PORT, 1)
-            sock.bind((self._address, 0))
+        # Servers and relays see the address of the pod, wherever their answers can return to it.
+        if is_local(self._address) and (is_local(target[0]) or self._gate.is_pod(target[0])):
+            bind_source(sock, self._address)
         return sock, target
 
     def _send(self, ends: bytes, header: bytearray, data: bytes) -> None:
         def connect() -> socket.socket:
+            if not self._may_begin(ends, "udp"):
+                raise PermissionError
             sock, target = self._to_host(socket.SOCK_DGRAM, ends)
             sock.connect(target)
             return sock
@@ -545,7 +565,7 @@ class _FromPod:
                 self._later(self._carry(sock, upstream, rewrites))
 
     async def _carry(self, sock: socket.socket, upstream: socket.socket, rewrites: _Rewrites) -> None:
-        await _relay(sock, upstream)
+        await relay_connection(sock, upstream)
         asyncio.get_running_loop().call_later(_LINGER_S, self._forget, rewrites)
 
     def _give_up(self, port: int, upstream: socket.socket) -> None:
@@ -576,7 +596,9 @@ class _ToPod:
         say: Callable[[str], None],
         *,
         shows_clients: bool = False,
+        gate: PolicyGate = NO_POLICIES,
     ) -> None:
+        self._gate = gate
         self._shows_clients = shows_clients
         self._address = address
         self._inside = inside
@@ -639,25 +661,31 @@ class _ToPod:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
+    def _admits(self, client: str, port: int, protocol: str) -> bool:
+        # Outside 127.0.0.0/8, the kernel gives the host's programs their destination as their source.
+        source = "127.0.0.1" if client == self._address else client
+        return self._gate.allows(Flow(source, self._address, port, protocol))
+
     async def _connect(self, sock: socket.socket, port: int, client: str) -> None:
+        if not self._admits(client, port, "tcp"):
+            _reset(sock)
+            return
         target = None
         try:
             target = self._inside(socket.SOCK_STREAM)
             if self._shows_clients and not client.startswith("127.0."):
                 target.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _OF_CLIENTS)
                 target.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
-                target.setsockopt(socket.IPPROTO_IP, _BIND_ADDRESS_NO_PORT, 1)
-                target.bind((client, 0))
+                bind_source(target, client)
             await asyncio.get_running_loop().sock_connect(target, (self._address, port))
         except OSError:  # the program has just ended, so refuse further clients
             if (socket.SOCK_STREAM, port) in self._open:
                 self._close((socket.SOCK_STREAM, port))
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            sock.close()
+            _reset(sock)
             if target is not None:
                 target.close()
             return
-        await _relay(sock, target)
+        await relay_connection(sock, target)
 
     def _receive(self, sock: socket.socket, port: int) -> None:
         try:
@@ -666,6 +694,8 @@ class _ToPod:
             return
 
         def connect() -> socket.socket:
+            if not self._admits(client[0], port, "udp"):
+                raise PermissionError
             target = self._inside(socket.SOCK_DGRAM)
             target.connect((self._address, port))
             return target
@@ -675,6 +705,11 @@ class _ToPod:
                 sock.sendto(data, client)
 
         self._flows.send((sock, client), data, connect=connect, answer=answer, refuse=lambda: None)
+
+
+def _reset(sock: socket.socket) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.close()
 
 
 async def _accepted(listener: socket.socket) -> tuple[socket.socket, _Address]:
@@ -766,10 +801,12 @@ async def _serve(network: _Network, status: int) -> None:
     relay = network.open(socket.SOCK_STREAM)
     relay.bind((network.address, _RELAY_PORT))
     relay.listen(_BACKLOG)
-    from_pod = _FromPod(network.device, network.address, relay)
-    to_pod = _ToPod(network.address, network.open, say, shows_clients=network.shows_clients)
+    gate = PolicyGate.of_environment()
+    from_pod = _FromPod(network.device, network.address, relay, gate)
+    to_pod = _ToPod(network.address, network.open, say, shows_clients=network.shows_clients, gate=gate)
     from_pod.start()
     await _check_route(network)
+    from_pod.is_checking = False
     network.ports()  # if the kernel cannot list ports, fail before the network is reported as ready
     say(str(network.thread_id))
     if network.sysctl_problems:

@@ -16,12 +16,13 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
 from controlplane.base import low_ports, subordinate_ids
 from controlplane.base.cancellation import keep_cancellation
+from controlplane.network.policy_gate import FOLDER_VARIABLE, policy_folder
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout, read_json, write_json
 from node.runtime import kernel, procs
@@ -29,7 +30,7 @@ from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerRuntimeError, Tel
 from node.runtime.mounts import python_environment
 from node.runtime.procs import ProcessIdentity
 
-__all__ = ["PodNetworks", "has_own_network", "open_network"]
+__all__ = ["PodNetworks", "end_outdated_helper", "has_own_network", "open_network"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -191,7 +192,7 @@ class PodNetworks:
             try:
                 network = await self._start(uid, address, program, kind)
                 self._watch(uid, network)
-                facts = {"thread_id": network.thread_id, "address": address, "kind": kind}
+                facts = {"thread_id": network.thread_id, "address": address, "kind": kind, "filters": True}
                 write_json(self._layout.pod_network(uid), {**dataclasses.asdict(network.identity), **facts})
             except OSError as error:
                 if uid in self._networks:  # without its record, the next agent would not find the network
@@ -253,6 +254,7 @@ class PodNetworks:
             argv = [*as_root, sys.executable, "-IS", str(_HELPER), *arguments]
             moved = f"{low_ports.first_allowed()} {low_ports.OFFSET}"
             env = {procs.MARKER: f"network of {uid}", "QD_LOW_PORTS": moved, **python_environment()}
+            env[FOLDER_VARIABLE] = str(policy_folder(self._layout.root))
             env["QD_SYSCTLS"] = json.dumps(self._sysctls.get(uid, {}))
             try:
                 pid = procs.spawn(argv, env=env, cwd="/", stdout=subprocess.DEVNULL, keep=(theirs, *joined))
@@ -326,6 +328,19 @@ class PodNetworks:
             except ProcessLookupError:
                 pass  # the helper has ended, and the event loop has not handled this yet
             await network.ended.wait()
+
+
+def end_outdated_helper(layout: Layout, uid: str) -> None:
+    """End a pod's helper if it is of 0.9.0 or earlier, and so ignores NetworkPolicies. :class:`PodNetworks` then starts
+    another one. The pod's programs keep running, but lose their connections."""
+    saved = read_json(layout.pod_network(uid))
+    if saved is None or saved.get("filters"):
+        return
+    pidfd = _open(ProcessIdentity(saved["pid"], saved["start_ticks"], saved["boot_id"]))
+    if pidfd >= 0:
+        with suppress(ProcessLookupError):
+            kernel.pidfd_send_signal(pidfd, signal.SIGKILL)
+        os.close(pidfd)
 
 
 def _open(identity: ProcessIdentity) -> int:

@@ -29,7 +29,7 @@ from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.plan import POD_LINKS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
-from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, SandboxConfig, Tell
+from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerRuntimeError, SandboxConfig, Tell
 from node.runtime.network_helper import set_sysctls
 from node.runtime.pod_networks import open_network
 from node.runtime.pod_sockets import THIS_NETWORK, in_new_thread
@@ -51,12 +51,12 @@ class Routing:
     Attributes:
         gateway: the node's address for its pods.
         mtu: the size of their largest packet.
-        isolate: applies the NetworkPolicies to a pod with this address, and returns whether its containers may start.
+        isolate: applies the NetworkPolicies to a pod with this address, and returns why it may not start yet.
     """
 
     gateway: IPv4Address
     mtu: int
-    isolate: Callable[[Pod, str], Awaitable[bool]] | None = None
+    isolate: Callable[[Pod, str], Awaitable[str]] | None = None
 
 
 class RoutedNetworks:
@@ -123,9 +123,8 @@ class RoutedNetworks:
             self._unfiltered.add(uid)
             await self._add(config, routing)
         isolate = routing.isolate if routing is not None and uid in self._unfiltered else None
-        if isolate is not None and not await isolate(config.pod, config.ip):
-            why = "the pod waits until this node has applied its NetworkPolicies, which needs a control-plane replica"
-            raise ContainerRuntimeError(NO_SANDBOX, why)
+        if isolate is not None and (why := await isolate(config.pod, config.ip)):
+            raise ContainerRuntimeError(NOT_ENFORCED, why)
         self._unfiltered.discard(uid)
         return True
 

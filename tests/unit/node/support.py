@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator
+from contextlib import closing
 from typing import Any
 
 import grpc
 
+from controlplane.base.failure_timings import NODE_HEARTBEAT_S
 from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMap,
     HTTPGetAction,
@@ -18,6 +20,8 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     Secret,
     ServiceAccountTokenProjection,
 )
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
+from controlplane.pb.quarterdeck.internal.v1.views_pb2_grpc import ViewsServicer, add_ViewsServicer_to_server
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,
     Assignments,
@@ -30,6 +34,8 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesServicer, add_NodesServicer_to_server
+from controlplane.views.policies import OWN_PODS
+from controlplane.views.topics import Subscription, Topic
 from node.kubelet.probes import ProbeResult, ProbeTarget
 from node.storage.pod_sources import BoundVolume, Credential, NotNowError, TrustBundle
 
@@ -113,8 +119,8 @@ class RecordedEvents:
         return [message for _, said, message in self.said if said == reason]
 
 
-class FakeReplica(NodesServicer):
-    """A replica that holds node sessions and stores nothing."""
+class FakeReplica(NodesServicer, ViewsServicer):
+    """A replica that holds node sessions and stores nothing. Its view has the node's pods, and no policies."""
 
     def __init__(self, name: str = "r1", *, pod_cidr: str = "127.130.1.0/24") -> None:
         self.name = name
@@ -127,6 +133,7 @@ class FakeReplica(NodesServicer):
         self.goodbyes: list[Goodbye] = []
         self.endpoints: list[str] = []
         self.pods: dict[str, Pod] = {}
+        self._own_pods = Topic(OWN_PODS)
         self.answers_heartbeats = True
         self.acks_statuses = True
         self.sends_assignments = True
@@ -141,6 +148,7 @@ class FakeReplica(NodesServicer):
     async def start(self, endpoint: str = "127.0.0.1:0") -> None:
         self._server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
         add_NodesServicer_to_server(self, self._server)
+        add_ViewsServicer_to_server(self, self._server)
         port = self._server.add_insecure_port(endpoint)
         self.endpoint = f"127.0.0.1:{port}"
         await self._server.start()
@@ -157,6 +165,8 @@ class FakeReplica(NodesServicer):
     def assign(self, pod: Pod) -> None:
         """Bind or update a pod."""
         self.pods[pod.metadata.uid] = pod
+        self._own_pods.put(pod.metadata.uid, pod.SerializeToString())
+        self._own_pods.publish()
         self._send(ReplicaMessage(assignments=Assignments(revision=1, upserts=[pod])))
 
     def remove(self, uid: str) -> None:
@@ -182,6 +192,17 @@ class FakeReplica(NodesServicer):
     def ready(self, uid: str) -> bool:
         report = self.statuses.get(uid)
         return report is not None and any(c.type == "Ready" and c.status == "True" for c in report.status.conditions)
+
+    async def Follow(self, request: ViewRequest, context: Any) -> AsyncIterator[ViewUpdate]:
+        woken = asyncio.Event()
+        with closing(Subscription({}, woken.set)) as subscription:
+            subscription.add(self._own_pods)
+            while True:
+                woken.clear()
+                update = ViewUpdate.FromString(b"".join(subscription.take()))
+                update.MergeFrom(ViewUpdate(is_complete=True, heartbeat_ms=round(1000 * NODE_HEARTBEAT_S)))
+                yield update
+                await woken.wait()
 
     async def Session(self, request_iterator: Any, context: Any) -> AsyncIterator[ReplicaMessage]:
         outgoing: asyncio.Queue[ReplicaMessage] = asyncio.Queue()

@@ -18,6 +18,7 @@ from controlplane.client.interface import NotFoundError
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.kube.network_policies import NETWORK_POLICIES, as_network_policy
 from controlplane.kube.objects import UNFINISHED
+from controlplane.network.isolation import IsolatedPods, isolate_pods
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
@@ -25,9 +26,9 @@ from controlplane.views.node_view import NodeView
 from controlplane.views.policies import OWN_PODS, POLICY_PREFIX, PolicyIndex
 from controlplane.views.publisher import ViewPublisher
 from controlplane.views.topics import Subscription
-from node.policy.rules import Ruleset, ruleset
+from node.policy.rules import ruleset
 from tests.unit.api.support import node, service
-from tests.unit.node.policy.support import app, manifest, rules_of, running
+from tests.unit.node.policy.support import app, isolated_by, manifest, running
 from tests.unit.views.support import ViewRig, cancel, view_rig
 from tests.waiting import eventually, settle
 
@@ -48,11 +49,15 @@ async def start(rig: ViewRig, pod: Pod) -> Pod:
     return await rig.client.update_status(made)
 
 
-def rules_in(view: NodeView, name: str) -> Ruleset:
+def rules_in(view: NodeView) -> str:
+    return ruleset("node", isolated_in(view).isolation)
+
+
+def isolated_in(view: NodeView) -> IsolatedPods:
     topics = view.topics
     policies = [one.entries[""].data for key, one in topics.items() if key.startswith(POLICY_PREFIX)]
     pods = [Pod.FromString(one.data) for one in topics[OWN_PODS].entries.values()] if OWN_PODS in topics else []
-    return ruleset(name, map(NetworkPolicy.FromString, policies), pods, {k: t.entries for k, t in topics.items()})
+    return isolate_pods(map(NetworkPolicy.FromString, policies), pods, {k: t.entries for k, t in topics.items()})
 
 
 def received_bytes(view: NodeView) -> list[int]:
@@ -116,7 +121,7 @@ async def expected_rules(rig: ViewRig, name: str) -> str:
         for mine in [[pod for pod in own if pod.metadata.namespace == policy.metadata.namespace]]
         if any(selector_matches_labels(policy.spec.podSelector, pod.metadata.labels) for pod in mine)
     ]
-    return rules_of(needed, pods, labels, name).text
+    return ruleset("node", isolated_by(needed, pods, labels, name).isolation)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -134,7 +139,7 @@ async def test_the_rules_of_nodes_are_right_after_random_changes_restarts_and_do
                 await replica.start()
         for name, view in views.items() if number % 10 == 9 else ():
             wanted = sorted((await expected_rules(rig, name)).splitlines())
-            await eventually(lambda: sorted(rules_in(view, name).text.splitlines()) == wanted, timeout_s=20)  # noqa: B023
+            await eventually(lambda: sorted(rules_in(view).splitlines()) == wanted, timeout_s=20)  # noqa: B023
 
 
 async def test_a_node_gets_nothing_of_pods_and_policies_that_do_not_concern_its_own(rig: ViewRig) -> None:
@@ -147,7 +152,7 @@ async def test_a_node_gets_nothing_of_pods_and_policies_that_do_not_concern_its_
     for namespace in NAMESPACES:
         await start(rig, running("job", "10.0.1.1", "other", namespace))
     await start(rig, running("web", "10.0.1.2", "other"))
-    await eventually(lambda: "10.0.1.2" in rules_in(view, "node").text)
+    await eventually(lambda: "10.0.1.2" in rules_in(view))
     assert len(sizes) == 1
     assert sizes[0] < 100
 
@@ -169,9 +174,9 @@ async def test_a_namespace_with_expensive_selectors_fails_closed(rig: ViewRig, m
     await rig.client.apply(manifest("db", ingress=[{"from": [app(name) for name in ("db", "b", "c")]}]))
     view = rig.follow("node")
     await view.synced.wait()
-    rules = rules_in(view, "node")
-    assert (rules.too_large, len(rules.isolated)) == (["default/db"], 1)
-    assert "jump" not in rules.text
+    rules = isolated_in(view)
+    assert (rules.too_large, len(rules.pods)) == (["default/db"], 1)
+    assert "jump" not in rules_in(view)
 
 
 async def test_a_node_gets_the_labels_of_its_own_node_and_only_the_network_of_others(rig: ViewRig) -> None:

@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.clock import run_until_first
+from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.network_policies import NETWORK_POLICIES
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.views.node_view import NodeView
 from node.policy.enforcer import PolicyEnforcer
+from node.policy.mechanisms import Mechanisms
 from tests.unit.api.support import Cluster
 from tests.unit.node.ingress.support import Api
 from tests.unit.node.policy.support import app, manifest, running
@@ -28,6 +30,8 @@ class Rig(Api):
         self.reports: list[str] = []
         self.removed: set[str] = set()
         self.code = 0
+        self.refusal = ""
+        self.why_unfiltered = ""
         self.view = self.new_view()
         self.enforcer = self.new_enforcer(self.view)
 
@@ -37,12 +41,12 @@ class Rig(Api):
     def new_enforcer(self, view: NodeView | None = None) -> PolicyEnforcer:
         return PolicyEnforcer(
             view or self.new_view(),
-            "node",
+            Mechanisms(
+                "quarterdeck_node-policy", lambda _: self.why_unfiltered, has_pod=lambda uid: uid not in self.removed
+            ),
             self.folder,
             clock=self.clock,
             report=lambda pod, why: self.reports.append(f"{pod.metadata.name}: {why}"),
-            limitation=lambda: "",
-            is_routed=lambda uid: uid not in self.removed,
         )
 
     async def nft(self, _command: Sequence[str], *, stdin: bytes) -> tuple[int, str]:
@@ -57,7 +61,8 @@ class Rig(Api):
     async def isolate(self, enforcer: PolicyEnforcer, pod: Pod, step_s: float = 0.1) -> bool:
         task = asyncio.create_task(enforcer.isolate(pod, pod.status.podIP))
         await self.until(task.done, step_s)
-        return task.result()
+        self.refusal = task.result()
+        return not self.refusal
 
     def has(self, text: str) -> bool:
         return bool(self.loaded) and text in self.loaded[-1]
@@ -136,3 +141,41 @@ async def test_refused_rules_are_reported_once_and_tried_again(rig: Rig) -> None
     await rig.client.apply(manifest("db"))
     await rig.until(lambda: len(rig.loaded) > 2, step_s=10)
     assert rig.reports == ["db: the node cannot load the rules: nft: no memory"]
+
+
+async def test_a_selected_pod_does_not_start_while_the_kernel_refuses_its_rules(rig: Rig) -> None:
+    rig.code = 1
+    await rig.client.apply(manifest("job"))
+    job = await rig.client.create(running("job", ""))
+    job.status.podIP = "10.0.0.2"
+    assert not await rig.isolate(rig.enforcer, job)
+    assert rig.refusal.endswith("cannot be enforced: the node cannot load the rules: nft: no memory")
+    rig.code = 0
+    assert await rig.isolate(rig.enforcer, job)
+
+
+async def test_a_node_that_cannot_filter_refuses_only_selected_pods_and_reports_them(rig: Rig) -> None:
+    rig.why_unfiltered = "it shares the network"
+    await rig.client.apply(manifest("job"))
+    job, web = [await rig.client.create(running(name, "")) for name in ("job", "web")]
+    job.status.podIP = "10.0.0.2"
+    web.status.podIP = "10.0.0.3"
+    assert await rig.isolate(rig.enforcer, web)
+    assert not await rig.isolate(rig.enforcer, job)
+    assert rig.enforcer.problem == "NetworkPolicies cannot be enforced for pod default/job: it shares the network"
+    await rig.client.delete(NETWORK_POLICIES, "job", namespace="default")
+    await rig.until(lambda: not rig.enforcer.problem)
+    assert await rig.isolate(rig.enforcer, job)
+
+
+async def test_a_namespace_selector_admits_the_ingress_of_each_agent_but_opens_no_way_to_its_node(rig: Rig) -> None:
+    for number, proxy in enumerate(("true", "false")):
+        metadata = {"name": f"m{number}", "annotations": {PROXY_ANNOTATION: proxy}}
+        await rig.client.create(Node(metadata=metadata, spec={"podCIDR": f"10.7.{number}.0/24"}))
+    await rig.client.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}})
+    everyone = [{"namespaceSelector": {}}]
+    await rig.client.apply(manifest("db", ingress=[{"from": everyone}], egress=[{"to": everyone}]))
+    await rig.until(lambda: rig.has("ip saddr { 10.0.0.1, 10.7.0.1 } jump"))
+    assert rig.has("ip daddr { 10.0.0.1 } jump")
+    await rig.client.delete(Node, "m0")
+    await rig.until(lambda: not rig.has("10.7.0.1"))

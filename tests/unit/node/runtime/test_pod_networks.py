@@ -358,7 +358,7 @@ async def test_a_connection_lasts_until_a_slow_reader_has_read_everything() -> N
         for one in (one for pair in pairs for one in pair):
             opened.enter_context(one).setblocking(False)
         (client, inner), (server, outer) = pairs
-        relay = asyncio.create_task(network_helper._relay(inner, outer))
+        relay = asyncio.create_task(network_helper.relay_connection(inner, outer))
         client.shutdown(socket.SHUT_WR)
         await loop.sock_sendall(server, bytes(size))
         server.close()

@@ -129,7 +129,7 @@ async def test_a_policy_sees_the_pod_in_both_directions(machine: Machine) -> Non
         policy("db", ingress=[{"from": [app("web")]}]),
         policy("web", policyTypes=["Egress"], egress=[{"to": [app("db")]}]),
     )
-    shell("nft -f -", rules_of(policies, [running(*one) for one in PODS.items()], {"default": {}}).text)
+    shell("nft -f -", rules_of(policies, [running(*one) for one in PODS.items()], {"default": {}}))
     expected = {
         (web, PODS["db"]): True,
         (web, SERVICE): True,
@@ -182,9 +182,9 @@ async def test_pods_stay_in_the_network_that_an_earlier_agent_gave_them(machine:
 
 
 async def test_no_container_starts_before_the_policies_of_its_pod_are_applied(machine: Machine) -> None:
-    answers = [False, True]
+    answers = ["the pod waits for its NetworkPolicies", ""]
 
-    async def isolate(_pod: Pod, _ip: str) -> bool:
+    async def isolate(_pod: Pod, _ip: str) -> str:
         return answers.pop(0)
 
     await machine.runtime.close()
