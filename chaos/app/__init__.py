@@ -9,6 +9,7 @@ The trials are ordinary experiments, which ``chaos.run.runner`` plays. Start wit
 | create and remove the cluster, and give it images | ``cluster``, ``images`` |
 | keep pods away from real systems | ``confinement``, ``private_network`` |
 | apply the manifests, and say why pods do not start | ``startup``, ``obstacles``, ``pod_reports`` |
+| let the clients pass NetworkPolicies | ``policies`` |
 | find what operators create, and what pods write | ``operated``, ``evidence`` |
 | find the URLs, and let the user's check reach them | ``discovery``, ``answers``, ``gateway`` |
 | find which workload calls which Service | ``dependencies`` |

@@ -29,6 +29,7 @@ from chaos.app.operated import is_live, with_generated
 from chaos.app.patches import patch_text, patched
 from chaos.app.plan import SETTLE_S, Conditions, PlannedTrial, experiment_of, plan_steps
 from chaos.app.pod_reports import pod_states
+from chaos.app.policies import admitting_clients, for_local_cluster
 from chaos.app.proof import prove
 from chaos.app.startup import Startup
 from chaos.app.volumes import with_own_volumes
@@ -52,6 +53,7 @@ from chaos.workload.urls import URLS_MAX, unanswered_urls
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.private_files import write_private_text
+from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.kinds import info_of
@@ -181,7 +183,7 @@ async def _start_and_play(
 ) -> runner.RunResult:  # fmt: skip
     """Do the part of a run that needs the cluster's network. ``parts`` are the prerequisites and the application."""
     root, deadline_s = request.folder / FOLDER, request.deadline_s - _ENDING_S
-    *prerequisites, application = parts
+    *prerequisites, application = parts if on_machines else for_local_cluster(parts, notes)
     hints: list[str] = []
     async with AsyncExitStack() as stack:
         try:
@@ -195,6 +197,7 @@ async def _start_and_play(
                 http = await stack.enter_async_context(HttpClient(endpoints, credentials))
                 startup = Startup(local, client, http, provide, request.wait_s, say)
                 await startup.prepare_cluster()
+                await stack.enter_async_context(admitting_clients(client, SystemClock(), SystemRand()))
                 watch = FaultLease(local, SystemClock(), FaultOrder("discovery", "watch"), ALL_PODS)
                 if request.tries_dependencies:
                     await stack.enter_async_context(watch)
