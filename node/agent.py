@@ -157,7 +157,7 @@ class Agent:
         if images is not None:
             self._image_server = ImageServer(config.name, self._layout.root, images, self._users_of_images)
         pauses = PausedContainers()
-        self._prober = PatientProber(self.runtime, pauses, clock)
+        self._prober = PatientProber(self.runtime, pauses, clock, self._network.gate)
         self.session = AgentSession(
             config.endpoints, self, clock=clock, rand=rand, credentials=self._tls, discover=config.discover
         )
@@ -200,6 +200,7 @@ class Agent:
                 rand=rand,
                 delay_s=lambda: self._network.view.delay_s,
             ).wait,
+            isolate=self._network.isolate,
         )
         self.pods = NodePods(
             self._layout,
@@ -222,6 +223,7 @@ class Agent:
             own_network=self._images,
             shared_ip=split_address(config.api_listen)[0] if config.api_listen else "",
             is_routed=self._network.is_routed,
+            gate=self._network.gate,
         )
         self._static = StaticPods(config.manifests, config.name)
         self._node_uid = ""

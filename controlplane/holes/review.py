@@ -10,6 +10,11 @@ from typing import Any, Final
 
 from controlplane.base.identity import Identity
 from controlplane.base.sharing import Sharing
+from controlplane.holes.network_policies import (
+    find_blocked_ingresses,
+    find_policies_that_missed_pods,
+    find_unenforced_policies,
+)
 from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.outside_access import find_open_ingresses, find_open_load_balancers
 from controlplane.holes.pod_security import find_pods_refused_by_default
@@ -26,6 +31,9 @@ FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (
     find_pods_refused_by_default,
     find_open_ingresses,
     find_open_load_balancers,
+    find_blocked_ingresses,
+    find_unenforced_policies,
+    find_policies_that_missed_pods,
 )
 #: No finder reads these objects, of which a cluster can have very many.
 _SKIPPED: Final = (b"/registry/events/", b"/registry/leases/", b"/registry/configmaps/")

@@ -397,6 +397,7 @@ class LocalCluster:
             environment["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
         else:
             environment["QUARTERDECK_FAULT_SOCKET"] = str(self.fault_socket(name).resolve())
+            environment["QUARTERDECK_POLICY_FOLDER"] = str((self.root / "policies").resolve())
         if not self.spec.tls:
             environment[INSECURE_VARIABLE] = "1"
         return environment | dict(self.clocks.environment(name))

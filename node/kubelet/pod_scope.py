@@ -57,6 +57,8 @@ class WorkerDeps:
     ignored_fields: Callable[[Pod], Sequence[str]] = lambda _pod: ()
     log_watcher: LogWatcher = field(default_factory=LogWatcher)
     leave_endpoints: Callable[[Pod, float], Awaitable[None]] | None = None
+    #: Applies the NetworkPolicies of a pod with this address, and returns why it may not start yet.
+    isolate: Callable[[Pod, str], Awaitable[str]] | None = None
 
 
 @dataclass(slots=True)

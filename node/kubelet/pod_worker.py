@@ -51,7 +51,14 @@ from node.rules.reconcile import LocalPod, grace_s_of
 from node.rules.resize import Shortage, has_same_size, with_size_of
 from node.rules.restart import RestartBackoff, ephemeral_containers, is_sidecar
 from node.rules.static_pods import is_static
-from node.runtime.base import NO_SANDBOX, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
+from node.runtime.base import (
+    NO_SANDBOX,
+    NOT_ENFORCED,
+    ContainerInfo,
+    ContainerRuntimeError,
+    ContainerState,
+    SandboxConfig,
+)
 
 __all__ = ["PodWorker"]
 
@@ -464,6 +471,9 @@ class PodWorker:
                 )
             ),
         )
+        is_new = ip != self.ip or not self._has_run
+        if is_new and self._deps.isolate is not None and (why := await self._deps.isolate(self.pod, ip)):
+            raise ContainerRuntimeError(NOT_ENFORCED, why)
         if ip != self.ip:  # the container runtime has assigned another address
             self._scope.ip = ip
             self._changed()
