@@ -25,8 +25,10 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
 
-__all__ = ["BINDINGS_MAX", "bind"]
+__all__ = ["BINDING", "BINDINGS_MAX", "bind", "check_bindings"]
 
+#: The collection ``bindings``. Schedulers can post a Binding there instead of to the pod.
+BINDING: Final = Kind("v1", "Binding", "bindings")
 #: Maximum number of bindings in one request.
 BINDINGS_MAX: Final = 10_000
 #: Maximum number of transactions that one request has in flight.
@@ -62,7 +64,7 @@ async def bind(
         FencedError: the writer is no longer the leader. Some pods may have been bound before that.
         UnavailableError: with ``unknown_outcome``, some pods may be bound.
     """
-    _check(bindings)
+    check_bindings(bindings)
     results: list[api_pb2.BindResult | None] = [None] * len(bindings)
     for round_number in range(_ROUNDS):
         pending = [i for i, result in enumerate(results) if result is None or not result.bound]
@@ -98,7 +100,8 @@ async def bind(
     return [result or _refused("Conflict", "not judged") for result in results]
 
 
-def _check(bindings: Sequence[api_pb2.Binding]) -> None:
+def check_bindings(bindings: Sequence[api_pb2.Binding]) -> None:
+    """Raise ApiError if a binding is malformed, or if there are too many."""
     if len(bindings) > BINDINGS_MAX:
         raise _bad(f"bindings: {len(bindings)} in one request; at most {BINDINGS_MAX}")
     seen: set[tuple[str, str]] = set()

@@ -24,6 +24,7 @@ from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.claims import make_local_class
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.binding import bind
+from controlplane.api.binding_review import review_bindings
 from controlplane.api.eviction import take_from_budget
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.kinds import ServedKinds
@@ -49,7 +50,14 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.encoding.unstructured import check_text
-from controlplane.kube.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
+from controlplane.kube.errors import (
+    AlreadyExistsError,
+    ApiError,
+    ConflictError,
+    NotFoundError,
+    UnreadableError,
+    bad_request,
+)
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -521,11 +529,18 @@ class ApiServer:
         return api_pb2.CreateTokenResponse(token=token, expires_at_s=expires_at_s)
 
     async def bind(self, request: api_pb2.BindRequest, origin: Request | None = None) -> api_pb2.BindResponse:
-        """Bind pods to nodes; see ``api.binding``."""
-        results = await bind(self.store, request.bindings, options=request.options, now_s=self._now_s())
+        """Bind the pods whose bindings pass admission; see ``api.binding``."""
+        origin = origin or self._own_request()
+        reviewed = await review_bindings(self.admission, origin, request)
+        admitted = [one for one in reviewed if not isinstance(one, ApiError)]
+        stored = iter(await bind(self.store, admitted, options=request.options, now_s=self._now_s()))
+        results = [
+            api_pb2.BindResult(reason="Forbidden", message=one.message) if isinstance(one, ApiError) else next(stored)
+            for one in reviewed
+        ]
         for binding, result in zip(request.bindings, results, strict=True):
             if result.bound and not request.options.dry_run:
-                record(origin or self._own_request(), _PODS, binding.namespace, binding.name, "bind", self._kv.revision)
+                record(origin, _PODS, binding.namespace, binding.name, "bind", self._kv.revision)
         return api_pb2.BindResponse(results=results)
 
     def _now_s(self) -> int:

@@ -28,6 +28,7 @@ KUBERNETES_NAMES: Final = {
     "job": "job-controller",
     "kubeletlifecycle": "node-lifecycle-controller",
     "namespace": "namespace-controller",
+    "namespace-extensions": "namespace-controller",
     "nodeipam": "node-ipam-controller",
     "nodelifecycle": "node-lifecycle-controller",
     "persistentvolume": "persistentvolume-binder-controller",

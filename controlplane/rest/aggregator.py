@@ -43,6 +43,7 @@ _log = logging.getLogger("quarterdeck.aggregator")
 
 #: The user under whose name the replica sends its own requests, as in Kubernetes.
 _AGGREGATOR: Final = UserInfo("system:kube-aggregator", (ADMINS,))
+_JSON: Final = "application/json"
 #: Maximum number of extension servers. They are sorted by API version, and those beyond the limit are ignored.
 _SERVERS_MAX: Final = 256
 #: Time limits for the headers of an answer to a client, and for a complete answer to the replica itself.
@@ -175,21 +176,34 @@ class Aggregator:
             ApiError: the server cannot be reached, fails, is too slow, or its answer is too large.
         """
         is_discovery, path = not path, path or f"/apis/{server.api_version}"
-        headers = CIMultiDict([("Accept", "application/json"), *identity_headers(_AGGREGATOR)])
+        code, body = await self._ask(server, "GET", path)
+        if not 200 <= code < 300:
+            if not is_discovery and (message := _status_message(body)):
+                raise unavailable(message)
+            raise unavailable(f"bad status from {path}: {code} {body[:300].decode(errors='replace').strip()}")
+        return bytes(body)
+
+    async def delete(self, server: ExtensionServer, path: str, uid: str) -> None:
+        """Delete an object as the control plane, unless it is gone or has another uid. Raises as :meth:`read`."""
+        options = {"propagationPolicy": "Background", "preconditions": {"uid": uid} if uid else None}
+        code, body = await self._ask(server, "DELETE", path, json.dumps(options).encode())
+        if not 200 <= code < 300 and code not in (404, 409):
+            raise unavailable(f"bad status from DELETE {path}: {code} {_status_message(body)}")
+
+    async def _ask(
+        self, server: ExtensionServer, method: str, path: str, sent: bytes | None = None
+    ) -> tuple[int, bytearray]:
+        headers = CIMultiDict([("Accept", _JSON), ("Content-Type", _JSON), *identity_headers(_AGGREGATOR)])
         body = bytearray()
         try:
-            async with asyncio.timeout(_OWN_ANSWER_S), await self._send(server, "GET", path, headers) as answer:
+            async with asyncio.timeout(_OWN_ANSWER_S), await self._send(server, method, path, headers, sent) as answer:
                 async for data in answer.content.iter_any():
                     body += data
                     if len(body) > _OWN_ANSWER_BYTES_MAX:
                         raise unavailable(f"the answer to {path} has more than {_OWN_ANSWER_BYTES_MAX} bytes")
         except TimeoutError as error:
             raise unavailable(f"no answer to {path} within {_OWN_ANSWER_S:g} s") from error
-        if not 200 <= answer.status < 300:
-            if not is_discovery and (message := _status_message(body)):
-                raise unavailable(message)
-            raise unavailable(f"bad status from {path}: {answer.status} {body[:300].decode(errors='replace').strip()}")
-        return bytes(body)
+        return answer.status, body
 
     async def read_path(self, path: str) -> bytes:
         """Like :meth:`read`, but find the server by a path such as ``/apis/GROUP/VERSION/things``.

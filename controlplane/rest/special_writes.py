@@ -6,7 +6,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.registry import Kind, KindTable
+from controlplane.api.binding import BINDING
+from controlplane.api.registry import KindTable
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ConflictError, ErrorSubject, NotFoundError, bad_request
 from controlplane.kube.names import check_name_subdomain
@@ -17,8 +18,6 @@ from controlplane.rest.parameters import RequestTarget
 
 __all__ = ["BINDING", "BINDINGS", "binding", "check_bound"]
 
-#: The collection ``bindings``. Schedulers can post a Binding there instead of to the pod.
-BINDING: Final = Kind("v1", "Binding", "bindings")
 BINDINGS: Final = KindTable((BINDING,))
 
 

@@ -20,6 +20,7 @@ from controlplane.controllers.cluster.aggregation import (
     ExtensionAuthentication,
     LocalApiServices,
 )
+from controlplane.controllers.cluster.extension_content import ExtensionContent
 from controlplane.controllers.manager import ControllerFactory
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest import discovery, usage
@@ -71,6 +72,7 @@ class Forwarding:
 
         return [
             lambda env: ApiServiceAvailability(env, self.aggregator.read),
+            lambda env: ExtensionContent(env, self.aggregator.read, self.aggregator.delete),
             lambda env: LocalApiServices(env, served),
             lambda env: ExtensionAuthentication(env, front_proxy, authorities),
             lambda env: CertificateApprover(env, self._access.why),

@@ -355,6 +355,22 @@ class Review:
                 await self._ask(one, asked, new, old)
         await self._all(asked, new, old)
 
+    async def admitted(self, namespace: str, name: str, values: Any, checked: Callable[[Any], Any]) -> Any:
+        """Like :meth:`passed`, but apply the patches, and return the result. ``checked`` receives the values after each
+        patch. It returns them in their normal form, or raises ValueError."""
+        asked = _named(self._asked, namespace, name)
+        new, old = self._reviewed(values), self._reviewed(None)
+        for one in self._mutating:
+            answer = await self._ask(one, asked, new, old) if await self._is_for(one, asked, new, old) else None
+            if answer is not None and answer.patch:
+                try:
+                    new = self._reviewed(checked(json_patch(new.values, answer.patch)))
+                except (ApiError, ValueError) as error:
+                    failure = f'failed calling webhook "{one.webhook.name}": its patch cannot be applied'
+                    raise _internal(f"{failure}: {error}") from error
+        await self._all(asked, new, old)
+        return new.values
+
     async def _all(self, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject) -> None:
         selects = partial(self._selects, asked=asked, values=new.values, before=old.values)
         await self._admission.policies.check(self._request, asked, new, old, selects)

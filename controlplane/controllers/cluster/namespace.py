@@ -15,7 +15,13 @@ from collections.abc import Iterable
 
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
-from controlplane.controllers.cluster.namespace_decide import RemainingContent, report_content
+from controlplane.controllers.cluster.aggregation import API_SERVICE
+from controlplane.controllers.cluster.namespace_decide import (
+    RemainingContent,
+    has_empty_extensions,
+    report_content,
+    storing_servers,
+)
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
@@ -72,10 +78,16 @@ class NamespaceController(Controller):
             await self._report(namespace, content)
             raise  # retried with back-off
         namespace = await self._report(namespace, content)
-        if content.objects or content.failure:
+        if content.objects or content.failure or await self._awaits_extensions(namespace):
             return self._recheck_s(namespace)
         await self._remove_finalizer(namespace)
         return None
+
+    async def _awaits_extensions(self, namespace: Namespace) -> bool:
+        """Whether ``extension_content`` has yet to empty the namespace."""
+        if has_empty_extensions(namespace.status):
+            return False
+        return bool(storing_servers((await self.env.client.list(API_SERVICE)).items))
 
     async def _report(self, namespace: Namespace, content: RemainingContent) -> Namespace:
         """Write the conditions if they have changed, and return the current namespace."""

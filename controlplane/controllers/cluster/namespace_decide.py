@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.api.extension_servers import ExtensionServer, extension_server_of
 from controlplane.kube.conditions import set_condition
 from controlplane.pb.k8s.core_v1_pb2 import NamespaceStatus
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["RemainingContent", "report_content"]
+__all__ = ["RemainingContent", "has_empty_extensions", "report_content", "report_extensions", "storing_servers"]
 
+_EXTENSIONS_FAILURE: Final = "NamespaceDeletionDiscoveryFailure"
+#: The servers of these groups store no objects, so a broken one keeps no namespace.
+_METRICS_GROUPS: Final = ("metrics.k8s.io", "custom.metrics.k8s.io", "external.metrics.k8s.io")
 #: The most resources or finalizers that a message names.
 _NAMED_MAX: Final = 20
 
@@ -48,6 +54,23 @@ def report_content(status: NamespaceStatus, content: RemainingContent, now_s: in
         ("ContentHasNoFinalizers", "SomeFinalizersRemain"),
         _listing("Objects have finalizers", content.finalizers),
     )
+
+
+def storing_servers(api_services: Iterable[Unstructured]) -> list[ExtensionServer]:
+    """Return the extension API servers that may store objects in a namespace."""
+    servers = filter(None, map(extension_server_of, api_services))
+    return [one for one in servers if not one.replaces_built_in and one.group not in _METRICS_GROUPS]
+
+
+def report_extensions(status: NamespaceStatus, problems: Sequence[str], now_s: int) -> None:
+    """Set the condition that tells why extension API servers may still have objects in the namespace."""
+    reason = "DiscoveryFailed" if problems else "ResourcesDiscovered"
+    set_condition(status, _EXTENSIONS_FAILURE, str(bool(problems)), reason, "; ".join(problems[:_NAMED_MAX]), now_s)
+
+
+def has_empty_extensions(status: NamespaceStatus) -> bool:
+    """Whether :func:`report_extensions` has reported that no objects remain."""
+    return any((one.type, one.status) == (_EXTENSIONS_FAILURE, "False") for one in status.conditions)
 
 
 def _listing(title: str, counts: Counter[str]) -> str:

@@ -7,6 +7,7 @@ import base64
 import json
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -241,3 +242,18 @@ async def test_the_default_role_reads_only_the_settings_of_extension_servers(fro
     maps = "/api/v1/namespaces/kube-system/configmaps"
     assert (await front.ask(f"{maps}?fieldSelector=metadata.name%3Dextension-apiserver-authentication"))[0] == 200
     assert (await front.ask(maps))[0] == 403
+
+
+@pytest.mark.parametrize(("code", "is_gone"), [(200, True), (404, True), (409, True), (403, False), (500, False)])
+async def test_the_replica_deletes_an_object_only_with_its_uid(front: Front, code: int, is_gone: bool) -> None:
+    seen = []
+
+    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+        if request.method == "DELETE":
+            seen.append((request.path, (await request.json())["preconditions"]))
+        return web.json_response({}, status=code)
+
+    server = await extend(front, answer)
+    with nullcontext() if is_gone else pytest.raises(ApiError, match=f"DELETE {TIDES}/ebb: {code}"):
+        await front.aggregator.delete(server, f"{TIDES}/ebb", "7")
+    assert seen == [(f"{TIDES}/ebb", {"uid": "7"})]
