@@ -18,7 +18,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.etcd import metrics
 from controlplane.raft.types import RaftHandle
 from controlplane.store.auth import ROOT, Auth, User, check_root
-from controlplane.store.errors import invalid_token, user_empty
+from controlplane.store.errors import invalid_token, permission_denied, user_empty
 from controlplane.transport.tls import caller_of
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -203,12 +203,14 @@ class Authorizer:
             check_root(self._auth, user)
 
     async def require_user(self, context: Context) -> None:
-        """Check that the caller is a user. Every caller passes, while authentication is disabled.
+        """Check that the caller has a certificate or a valid token. Every caller passes, while authentication is
+        disabled.
 
         Raises:
             StatusError: user name is empty, invalid auth token.
         """
-        await self.caller(context).user()
+        if token_of(context) or caller_of(context) is None:
+            await self.caller(context).user()
 
     def certified(self, context: Context) -> str:
         """The name in the caller's certificate, as text for people. Empty if there is no certificate."""
@@ -230,6 +232,8 @@ class Authorizer:
             return self._tokens.user_of(credentials.token)
         if not credentials.certified:
             raise user_empty()
+        if self._auth.user(credentials.certified) is None:  # etcd lets every certificate of its CA create leases
+            raise permission_denied()
         return credentials.certified
 
 

@@ -215,9 +215,8 @@ def _tables(store: Store, status: RaftStatus, history: KeyspaceHistory, *, tls: 
     auth = store.auth
     tables = {
         b"alarm": [(alarm.SerializeToString(), b"") for alarm in store.alarms.declared],
-        # etcd cannot verify this project's password hashes, so no user could log in. An operator must set new passwords
-        # and enable authentication in the etcd that starts from this file.
-        b"auth": [(b"authEnabled", b"\0"), (b"authRevision", auth.revision.to_bytes(8, "big"))],
+        # etcd cannot verify this project's password hashes. Until root sets new passwords, only certificates log in.
+        b"auth": [(b"authEnabled", bytes([auth.enabled])), (b"authRevision", auth.revision.to_bytes(8, "big"))],
         b"authRoles": [(role.name.encode(), _role(role)) for role in auth.roles],
         b"authUsers": [(user.name.encode(), _user(user)) for user in auth.users],
         b"cluster": [(b"clusterVersion", _CLUSTER_VERSION)],

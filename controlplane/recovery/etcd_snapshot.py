@@ -1,7 +1,8 @@
 """Convert a snapshot of the etcd of a Kubernetes cluster into a snapshot file, from which a cluster can be restored.
 
 The objects keep their bytes, and so their uids and resource versions. The keys with which a kube-apiserver allocates
-addresses and finds its peers are replaced by ours. etcd's history, users and roles are left out.
+addresses and finds its peers are replaced by ours. etcd's history is left out. So are its users and roles, unless
+the file is of one of our clusters that had authentication on.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from controlplane.api.admission.addresses import keys_held_by
 from controlplane.api.registry import BUILT_IN, Kind, kind_of_resource
 from controlplane.api.stored import places, storage
 from controlplane.base.errors import ConfigError
+from controlplane.base.rand import SystemRand
 from controlplane.external.keys import RECORD_KEY, is_portable
 from controlplane.kube.errors import UnreadableError
+from controlplane.pb.etcd import auth_pb2
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
@@ -26,7 +29,7 @@ from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.recovery.bolt_file import BoltReader, open_bolt_file
 from controlplane.recovery.snapshot_file import FIRST_SNAPSHOT_INDEX, state_of_keys
 from controlplane.store import snapshot
-from controlplane.store.auth import OWN_PREFIXES
+from controlplane.store.auth import OWN_PREFIXES, Auth, Permission, Role, User
 
 __all__ = ["convert_etcd_snapshot"]
 
@@ -39,7 +42,12 @@ _NO_DEFAULTS: Final = (b"/quarterdeck/roles", b"/quarterdeck/storage-class", b"/
 #: A key of etcd's bucket is a revision of this size. One more byte marks a deletion.
 _REVISION_BYTES: Final = 17
 _REVISION_MAX: Final = 2**62
+_TOKEN_KEY_BYTES: Final = 32
 _NO_CHECKSUM: Final = "the file has no checksum, so damage may go unnoticed; `etcdctl snapshot save` writes one"
+_NO_PASSWORDS: Final = (
+    "the etcd API has authentication on, but the file has no passwords: its users need certificates, or an "
+    "administrator must add them again"
+)
 
 
 def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
@@ -55,6 +63,7 @@ def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
             raise ConfigError(
                 f"the etcd snapshot {source} has no Kubernetes objects: no key begins with {storage.REGISTRY}"
             )
+        auth = None
         if not any(key.startswith(_OURS) for key in keys):
             keys = {key: kv for key, kv in keys.items() if not key.startswith(_OF_KUBE_APISERVER)}
             for key, value in list(_our_keys(keys)):
@@ -63,13 +72,15 @@ def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
         elif RECORD_KEY in keys:
             revision += _offset_in(keys[RECORD_KEY])
             keys = {key: kv for key, kv in keys.items() if is_portable(key) or not key.startswith(OWN_PREFIXES)}
+        else:
+            auth = _auth_in(database)
     header = SnapshotHeader(
         index=FIRST_SNAPSHOT_INDEX, term=1, revision=revision + 1, created_at_ms=int(source.stat().st_mtime * 1000),
         state_format_version=snapshot.FORMAT_VERSION,
     )  # fmt: skip
     with target.open("wb") as file:
-        file.writelines(encode_snapshot_file(header, state_of_keys(keys.values(), ttls, header)))
-    return [*([] if database.has_checksum else [_NO_CHECKSUM]), *_warnings(keys)]
+        file.writelines(encode_snapshot_file(header, state_of_keys(keys.values(), ttls, header, auth)))
+    return [*([] if database.has_checksum else [_NO_CHECKSUM]), *([_NO_PASSWORDS] if auth else []), *_warnings(keys)]
 
 
 def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int, int], int]:
@@ -92,6 +103,31 @@ def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int
     except DecodeError as error:
         raise ValueError(f"a value after revision {revision} does not decode") from error
     return {key: kv for key, kv in keys.items() if not kv.lease or kv.lease in ttls}, ttls, revision
+
+
+def _auth_in(database: BoltReader) -> Auth | None:
+    """The users and roles of the etcd API, without passwords. None if authentication is off."""
+    settings = dict(database.bucket(b"auth"))
+    if settings.get(b"authEnabled") != b"\1":
+        return None
+    try:
+        users = [auth_pb2.User.FromString(value) for _, value in database.bucket(b"authUsers")]
+        roles = [auth_pb2.Role.FromString(value) for _, value in database.bucket(b"authRoles")]
+    except DecodeError as error:
+        raise ValueError("a user or a role does not decode") from error
+    auth = Auth()
+    auth.load(
+        enabled=True,
+        revision=int.from_bytes(settings.get(b"authRevision", b"\1")[-8:], "big"),
+        token_key=SystemRand().token(_TOKEN_KEY_BYTES),
+        users=[User(one.name.decode(), "", 1, tuple(sorted(one.roles))) for one in users],
+        roles=[Role(one.name.decode(), tuple(map(_permission, one.keyPermission))) for one in roles],
+    )
+    return auth
+
+
+def _permission(stored: auth_pb2.Permission) -> Permission:
+    return Permission(stored.permType, stored.key, stored.range_end)
 
 
 def _offset_in(record: KeyValue) -> int:

@@ -19,6 +19,7 @@ from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.snapshots import SnapshotInfo, encode_snapshot_file, read_snapshot_file
 from controlplane.store import snapshot
+from controlplane.store.auth import Auth
 from controlplane.store.leases import Leases
 from controlplane.store.snapshot import read_header
 from controlplane.store.store import Store
@@ -66,7 +67,9 @@ def contents(path: Path) -> Sequence[KeyValue]:
     return store.range(RangeRequest(key=b"\0", range_end=b"\0")).kvs
 
 
-def state_of_keys(keys: Iterable[KeyValue], ttls: Mapping[int, int], file: SnapshotHeader) -> Iterator[bytes]:
+def state_of_keys(
+    keys: Iterable[KeyValue], ttls: Mapping[int, int], file: SnapshotHeader, auth: Auth | None = None
+) -> Iterator[bytes]:
     """The stream of a store that has these keys and no history."""
     state = snapshot.load(Store(cluster_id=file.cluster_id).snapshot())
     state.header.applied_index, state.header.term = file.index, file.term
@@ -79,7 +82,7 @@ def state_of_keys(keys: Iterable[KeyValue], ttls: Mapping[int, int], file: Snaps
     leases = Leases()
     for lease_id, ttl_s in ttls.items():
         leases.grant(lease_id, ttl_s)
-    return snapshot.cut(state.header, state.keyspace, state.auth, leases, state.dedup)
+    return snapshot.cut(state.header, state.keyspace, auth or state.auth, leases, state.dedup)
 
 
 def write_snapshot(path: Path, header: SnapshotHeader, store: Store) -> None:

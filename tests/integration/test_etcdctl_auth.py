@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import grpc
 import pytest
 
+from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
+from controlplane.recovery.installation import Installation
 from tests.integration.etcd_rig import Ours, ours, real_etcd
 from tests.integration.etcdctl_support import PATIENCE_S, Etcdctl, comparable, lines, stopped
 
@@ -185,3 +188,21 @@ async def test_administration_is_for_root() -> None:
         await ctl.ok("endpoint", "status", ALICE)
         await ctl.ok("alarm", "list", ALICE)
         await ctl.ok("defrag", ROOT)
+
+
+async def test_authentication_stays_on_after_a_snapshot_is_restored(tmp_path: Path) -> None:
+    """Regression: the file had authentication off, so the restored etcd showed all keys to everybody."""
+    saved, converted = tmp_path / "saved.db", tmp_path / "saved.qdsnap"
+    async with ours() as server:
+        ctl = await with_users(server)
+        for key in ("/registry/example.com/things/a", "/quarterdeck/roles"):
+            await ctl.ok("put", key, "1", ROOT)
+        await ctl.ok("snapshot", "save", str(saved), ROOT)
+        await ctl.ok("snapshot", "restore", str(saved), f"--data-dir={tmp_path / 'etcd'}")
+    with pytest.raises(grpc.aio.AioRpcError, match="user name is empty"):
+        async with real_etcd(tmp_path / "etcd"):  # this reads a key without credentials
+            pass
+    assert "the file has no passwords" in convert_etcd_snapshot(saved, converted)[0]
+    auth = Installation.read(converted).auth
+    assert auth.enabled
+    assert auth.grants("alice").write == ((b"a/", b"a0"),)

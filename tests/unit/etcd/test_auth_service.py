@@ -483,6 +483,8 @@ async def test_a_certificate_names_the_user_unless_a_token_does(desk: Desk, monk
     assert await desk.put(b"a/1", showing("alice")) == 2
     assert await refusal_of(desk.put(b"b", showing("alice"))) == DENIED
     assert await refusal_of(desk.put(b"a/1", showing("stranger"))) == DENIED
+    assert await refusal_of(desk.leases.LeaseGrant(e.LeaseGrantRequest(TTL=60), showing("stranger"))) == DENIED
+    assert await refusal_of(desk.leases.LeaseLeases(e.LeaseLeasesRequest(), showing("stranger"))) == DENIED
     assert await desk.put(b"b", showing("admin", "system:masters")) == 3, "administrators of the cluster are root"
     assert await refusal_of(desk.put(b"a/1", showing("system:node:n1", "system:nodes"))) == DENIED
     showing("stranger")
