@@ -112,7 +112,7 @@ class ExtensionContent(Controller):
                     return True  # somebody has removed the finalizer, so the objects may be those of a new namespace
             for meta in (one for one in objects if not one.get("deletionTimestamp")):
                 await self._delete(server, f"{collection}/{quote(meta['name'], safe='')}", meta.get("uid", ""))
-            if not (token := (page.get("metadata") or {}).get("continue")):
+            if not (token := (page.get("metadata") or {}).get("continue") or ""):
                 return has_objects
 
 
