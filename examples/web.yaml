@@ -1,4 +1,5 @@
 # A web service of six pods. `image: host` means: run this command of the host, as a process.
+# On machines, first allow that: qd apply -f examples/privileged/default.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata:
