@@ -115,7 +115,9 @@ class AgentServer(AgentServicer):
         self._runtime = runtime
         self._clock = clock
         self._exec = ExecServer(
-            lambda start: self._container_id(start.namespace, start.pod, start.container), runtime, clock
+            lambda start: self._container_id(start.namespace, start.pod, start.container, uid=start.pod_uid),
+            runtime,
+            clock,
         )
         self._connections = Connections(pods, runtime)
         self._usage = usage or UsageMeter(pods, runtime, clock)
@@ -285,14 +287,14 @@ class AgentServer(AgentServicer):
         except StatusError as error:
             await context.abort(_GRPC_CODES[int(error.code)], error.message)
 
-    def _container_id(self, namespace: str, pod: str, container: str, *, previous: bool = False) -> str:
+    def _container_id(self, namespace: str, pod: str, container: str, *, previous: bool = False, uid: str = "") -> str:
         """Return the ID of a container's newest run, or of the run before it if ``previous`` is true.
 
-        If ``container`` is empty, the pod must have only one container.
+        If ``container`` is empty, the pod must have only one container. If ``uid`` is set, it must have that UID.
         """
         name = f"{namespace}/{pod}"
         worker = self._pods.find(namespace, pod)
-        if worker is None:
+        if worker is None or uid not in ("", worker.pod.metadata.uid):
             raise StatusError(Code.NOT_FOUND, f"pod {name} is not on this node")
         names = [c.name for c in (*worker.pod.spec.initContainers, *worker.pod.spec.containers)]
         names += [one.ephemeralContainerCommon.name for one in worker.pod.spec.ephemeralContainers]

@@ -76,18 +76,26 @@ class Root:
         in it, even if the mount is read-only for the container.
         """
         place = "/" + "/".join(filter(None, path.split("/")))
+        earlier = _mount_ids() if self._is_in_volume(place) else None
         bind(source, at(self.open(place, is_dir=stat.S_ISDIR(os.fstat(source).st_mode))))
         self._ours.discard(place)
         self._volumes.append(place)
         if not (flags or read_only):
             return
-        mounted = at(os.open(self.top + place, PATH | os.O_NOFOLLOW))
+        descriptor = os.open(self.top + place, PATH | os.O_NOFOLLOW)
+        # Another container can rename the directories of a volume, so that the path leads to another mount.
+        if earlier is not None and (not os.path.sameopenfile(descriptor, source) or _mount_id(descriptor) in earlier):
+            raise OSError(errno.ESTALE, "the path has changed while the volume was mounted", place)
+        mounted = at(descriptor)
         if flags:
             restrict_tree(mounted, flags)
         if read_only and own:
             self._unfinished.append(mounted)
         elif read_only:
             restrict(mounted, RDONLY)
+
+    def _is_in_volume(self, place: str) -> bool:
+        return any(place == one or place.startswith(one + "/") for one in self._volumes)
 
     def open(self, path: str, *, is_dir: bool = True) -> int:
         """Open a mount point at an absolute path without links. Create the path if it does not exist."""
@@ -124,7 +132,7 @@ class Root:
         return descriptor
 
     def _make(self, parent: int, place: str, part: str, *, wants_dir: bool) -> int:
-        in_volume = any(place == one or place.startswith(one + "/") for one in self._volumes)
+        in_volume = self._is_in_volume(place)
         if place not in self._ours and not in_volume:
             parent = self._cover(parent, place)
         if wants_dir:
@@ -171,6 +179,16 @@ class OverlayRoot(Root):
 
     def _cover(self, host: int, place: str) -> int:
         return host  # the whole root belongs to the container
+
+
+def _mount_ids() -> set[bytes]:
+    with open("/proc/self/mountinfo", "rb") as file:
+        return {line.split()[0] for line in file}
+
+
+def _mount_id(descriptor: int) -> bytes:
+    with open(f"/proc/self/fdinfo/{descriptor}", "rb") as file:
+        return file.read().partition(b"mnt_id:")[2].split()[0]
 
 
 def _set_owners(top: str, owners: str) -> None:
