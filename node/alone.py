@@ -69,6 +69,8 @@ class LoneStart:
         self._rand = rand
         self._address_of = address_of
         self._welcomed = asyncio.Event()
+        #: Whether the node serves without a session.
+        self.is_alone = False
 
     def welcomed(self, welcome: Welcome) -> None:
         """Return to normal operation, and save the ranges for the next start."""
@@ -136,5 +138,6 @@ class LoneStart:
         return addresses
 
     def _set_alone(self, *, is_alone: bool) -> None:
+        self.is_alone = is_alone
         self._client.allow_stale_lists(is_alone)
         self._network.set_alone(is_alone=is_alone)

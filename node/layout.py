@@ -23,6 +23,7 @@
                                         runtime, .logs may be a link to the pod's directory in /var/log/pods
         .words/NAME/ATTEMPT.message     termination message of a run
         .volumes/VOLUME/                its volumes except hostPath; for a claim, a link to the bound volume
+        .volumes/.env/ID.json           the environment of a run with Secrets; in memory, like the volumes with Secrets
         .claims/                        covers STATE/volumes for a container with ``image: host`` and another user
         .tmp/                           its /tmp
         .etc/                           its resolv.conf, hosts and hostname
@@ -213,6 +214,9 @@ class Layout:
 
     def volume(self, uid: str, name: str) -> Path:
         return self.volumes(uid) / _safe("volume", name)
+
+    def environments(self, uid: str) -> Path:
+        return self.volumes(uid) / ".env"
 
     def persistent_volume(self, handle: str) -> Path:
         return self.persistent / _safe("volume handle", handle)

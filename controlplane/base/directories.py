@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path, PurePath
 
-from controlplane.base import subordinate_ids
+from controlplane.base import memory_links, subordinate_ids
 
 __all__ = [
     "disk_bytes",
@@ -184,7 +184,9 @@ def _is_directory(name: str, parent: int) -> bool:
 
 
 def unmount_below(directory: Path) -> None:
-    """Unmount everything on a directory or below it. The mounted files themselves are not changed. Raises OSError."""
+    """Unmount everything on a directory or below it. The mounted files themselves are not changed. Also free the
+    ``memory_links`` there, which replace mounts for users other than root. Raises OSError."""
+    memory_links.free_below(directory)
     libc = ctypes.CDLL(None, use_errno=True)
     for place in reversed(_mounted(directory)):  # in reverse order, because a mount may be on top of an earlier one
         number = ctypes.get_errno() if libc.umount2(place, _DETACH) != 0 else 0

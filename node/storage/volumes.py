@@ -6,6 +6,9 @@ which is created once. The container runtime provides the files of image volumes
 Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod, tokens, and certificates. These
 files are replaced atomically, in the same way as in Kubernetes. ``NAME`` is a link to ``..data/NAME``, and
 ``..data`` is a link to the directory of the current version. An update changes only the link ``..data``.
+
+Volumes with Secrets, tokens or keys are in memory, so they need the API again after a reboot. Earlier releases wrote
+them to the disk. Invariant: such a copy is deleted only when its new content is at hand, and no container has it.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import os
 import re
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
@@ -59,6 +62,7 @@ from node.rules.environment import (
 from node.rules.restart import ephemeral_containers
 from node.runtime.base import Mount
 from node.runtime.helper.linux import at, open_beneath
+from node.storage import secret_memory
 from node.storage.device_volumes import DEVICE_FILE, map_device, mount_device
 from node.storage.memory_volumes import is_in_memory, make_in_memory
 from node.storage.mount_points import RAW_DEVICES, is_mount_point
@@ -114,7 +118,8 @@ class _MissingError(ContainerConfigError):
 
 class PodVolumes:
     """Creates the volumes of this node's pods. ``in_memory``: volumes with the medium ``Memory`` are in memory.
-    Otherwise they are on the disk. ``formats_devices``: ``--format-blank-devices``."""
+    Otherwise they are on the disk. ``formats_devices``: ``--format-blank-devices``. ``is_alone`` returns whether the
+    node starts pods without a majority."""
 
     def __init__(
         self,
@@ -125,7 +130,10 @@ class PodVolumes:
         in_memory: bool = False,
         keeps_memory: bool = False,
         formats_devices: bool = False,
+        is_alone: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_alone = is_alone
+        self._secret_memory = secret_memory.SecretMemory(may_mount=in_memory)
         self._formats_devices = formats_devices
         self._keeps_memory = keeps_memory
         self._in_memory = in_memory
@@ -195,20 +203,31 @@ class PodVolumes:
         elif claim := claim_name(pod, volume):
             await self._bring(pod, claim, directory, read_only=source.persistentVolumeClaim.readOnly)
         elif _is_made_of_objects(volume):
-            directory.mkdir(parents=True, exist_ok=True)
-            written = (directory / _DATA).is_symlink()
-            try:
-                async with asyncio.timeout(_ASK_S if written else None):
-                    files = await self._files(pod, volume, facts, self._sources, patient=not written)
-            except (NotNowError, TimeoutError, _MissingError) as error:
-                if not written:
-                    raise
-                log.warning("event=volume_not_updated pod=%s volume=%s why=%r", pod.metadata.name, volume.name, error)
-            else:
-                _update(directory, files, pod, volume)
+            await self._fill(pod, volume, facts, directory)
         elif not source.HasField("image"):  # the runtime mounts images
             kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath, nfs and image volumes, and claims"
             raise ContainerConfigError(f"this node supports only {kinds}")
+
+    async def _fill(self, pod: Pod, volume: Volume, facts: LocalPodInfo, directory: Path) -> None:
+        """Create or update a volume with files from objects."""
+        written = _is_written(directory)
+        try:
+            async with asyncio.timeout(_ASK_S if written else None):
+                files = await self._files(pod, volume, facts, self._sources, patient=not written)
+        except (NotNowError, TimeoutError, _MissingError) as error:
+            if not written:
+                raise
+            log.warning("event=volume_not_updated pod=%s volume=%s why=%r", pod.metadata.name, volume.name, error)
+            return
+        if _has_secrets(volume) and not await self._is_used_on_disk(pod, directory):
+            self._secret_memory.make(directory)
+        _update(directory, files, pod, volume)
+
+    async def _is_used_on_disk(self, pod: Pod, directory: Path) -> bool:
+        """Whether a running container may have the copy of a volume that an earlier release wrote to the disk."""
+        if not self._secret_memory.is_available or not _is_written(directory) or secret_memory.is_in_memory(directory):
+            return False
+        return await asyncio.to_thread(secret_memory.has_mounts_of, self._layout.pod(pod.metadata.uid))
 
     async def _bring(self, pod: Pod, claim: str, link: Path, *, read_only: bool) -> None:
         """Create a link to the volume that a claim is bound to. If the link exists, the control plane is not needed, so
@@ -253,7 +272,7 @@ class PodVolumes:
             directory = self._layout.volume(pod.metadata.uid, volume.name)
             if claim := claim_name(pod, volume):  # an earlier release may have started the pod
                 self._note_claim(pod, claim, directory)
-            elif _is_made_of_objects(volume) and (directory / _DATA).is_symlink():
+            elif _is_made_of_objects(volume) and _is_written(directory):
                 with contextlib.suppress(ContainerConfigError):
                     files = await self._files(pod, volume, facts, sources, patient=False)
                     if directory.exists():  # the pod may have been removed meanwhile
@@ -272,6 +291,8 @@ class PodVolumes:
         default_mode, sources = _projections(volume)
         found: dict[str, _File] = {}
         for index, source in enumerate(sources):
+            if may_lack and source.HasField("serviceAccountToken") and self._is_alone():
+                continue  # only a majority issues and accepts tokens; a later update adds it
             for left in reversed(range(_GIVEN_TRIES if may_lack else 1)):
                 try:
                     found |= await _projected(pod, f"{volume.name}/{index}", source, default_mode, facts, objects)
@@ -381,6 +402,15 @@ def plugin_of(volume: Volume) -> str:
 def _is_made_of_objects(volume: Volume) -> bool:
     kinds = [field.name for field, _ in volume.volumeSource.ListFields()]
     return not _MADE_OF_OBJECTS.isdisjoint(kinds)
+
+
+def _has_secrets(volume: Volume) -> bool:
+    kinds = ("secret", "serviceAccountToken", "podCertificate")
+    return any(source.HasField(kind) for source in _projections(volume)[1] for kind in kinds)  # type: ignore[arg-type]
+
+
+def _is_written(directory: Path) -> bool:
+    return not secret_memory.is_lost(directory) and (directory / _DATA).is_symlink()
 
 
 def _projections(volume: Volume) -> tuple[int, Iterable[VolumeProjection]]:
@@ -498,6 +528,7 @@ def _group_of(pod: Pod) -> int | None:
 def _update(directory: Path, files: Mapping[str, _File], pod: Pod, volume: Volume) -> None:
     """Write the files of a volume. If a container mounts a subPath, replace tokens in place: each new agent renews
     them, and a new version would empty the mounted directory."""
+    directory.mkdir(parents=True, exist_ok=True)
     gid, current = _group_of(pod), directory / _DATA
     mounts = (mount for one in _containers(pod) for mount in one.volumeMounts if mount.name == volume.name)
     if any(mount.subPath or mount.subPathExpr for mount in mounts):

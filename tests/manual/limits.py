@@ -30,7 +30,7 @@ from controlplane.transport.server import ServerOptions
 from controlplane.views import policies as view_policies
 from controlplane.views import topics
 from node.dns import dns_server
-from node.images import archive, store, unpack
+from node.images import archive, permissions, store, unpack
 from node.ingress import connections as ingress_connections
 from node.ingress import exchange as ingress_exchange
 from node.ingress import forward as ingress_forward
@@ -38,6 +38,7 @@ from node.ingress import server as ingress
 from node.runtime import terminal_helper
 from node.serving import exec as node_exec
 from node.serving import forward as node_forward
+from node.storage import secret_memory
 from tests.manual.markdown import table
 
 #: The code limits computations by steps. Users think in time.
@@ -186,6 +187,9 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "volumes of an image": unpack._VOLUMES_MAX,
         "images in an archive": archive._IMAGES_MAX,
         "archives in the folder of images": store._ARCHIVES_MAX,
+        "credentials of a pod that are compared with those of a stored image": permissions._CREDENTIALS_MAX,
+        "credentials that a node remembers for a private image": permissions._FINGERPRINTS_MAX,
+        "the memory of a volume with Secrets, for its old and new files": _size(secret_memory._BYTES_MAX),
     },
     "Console": {
         "open pages": console._PAGES_MAX,
