@@ -181,6 +181,7 @@ class Agent:
             in_memory=self._images or (config.mounts and can_mount_memory()),
             keeps_memory="memory" in config.reserved,
             formats_devices=config.format_blank_devices,
+            is_alone=lambda: self._lone_start.is_alone,
             features=lambda: features_of(self.runtime),
         )
         self._lacking = configs.lacking

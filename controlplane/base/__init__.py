@@ -18,7 +18,7 @@ the times of all failure detectors.
   ``byte_limited_cache``.
 - Files and other programs: ``directories``, ``private_files``, ``atomic_files``, ``preallocation``, ``programs``,
   ``whole_writes``, ``tether``, ``restic``.
-- Users without root: ``user_namespaces``, ``subordinate_ids``.
+- Users without root: ``user_namespaces``, ``subordinate_ids``, ``memory_links``.
 
 Modules whose names end in "_helper" are small programs that run in their own process.
 """

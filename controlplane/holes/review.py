@@ -18,6 +18,7 @@ from controlplane.holes.network_policies import (
 from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.outside_access import find_open_ingresses, find_open_load_balancers
 from controlplane.holes.pod_security import find_pods_refused_by_default
+from controlplane.holes.private_images import find_borrowed_images
 from controlplane.holes.reliance import Reliance
 from controlplane.holes.users import find_users_without_roles
 from controlplane.recovery.resources import Contents, contents_of
@@ -31,6 +32,7 @@ FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (
     find_pods_refused_by_default,
     find_open_ingresses,
     find_open_load_balancers,
+    find_borrowed_images,
     find_blocked_ingresses,
     find_unenforced_policies,
     find_policies_that_missed_pods,

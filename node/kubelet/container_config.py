@@ -63,6 +63,7 @@ class ContainerConfigs:
         keeps_memory: bool = False,
         features: Callable[[], RuntimeFeatures] = RuntimeFeatures,
         formats_devices: bool = False,
+        is_alone: Callable[[], bool] = lambda: False,
     ) -> None:
         """
         Args:
@@ -74,6 +75,7 @@ class ContainerConfigs:
             keeps_memory: such volumes must leave memory for the machine.
             features: returns the features of the runtime.
             formats_devices: ``--format-blank-devices``.
+            is_alone: returns whether the node starts pods without a majority.
         """
         self._features = features
         self._allocatable = allocatable
@@ -83,7 +85,13 @@ class ContainerConfigs:
         self._layout = layout
         self._sources = sources
         self._volumes = PodVolumes(
-            layout, sources, clock, in_memory=in_memory, keeps_memory=keeps_memory, formats_devices=formats_devices
+            layout,
+            sources,
+            clock,
+            in_memory=in_memory,
+            keeps_memory=keeps_memory,
+            formats_devices=formats_devices,
+            is_alone=is_alone,
         )
         self._images = images
         self._in_memory = in_memory

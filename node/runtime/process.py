@@ -34,7 +34,8 @@ from controlplane.base.rand import Rand
 from controlplane.kube.protections import Protection, demands_of
 from controlplane.pb.k8s.core_v1_pb2 import Container
 from node.images.store import ImageStore
-from node.layout import Layout, read_json, write_json
+from node.layout import Layout, read_json
+from node.rules.environment import secrets_of
 from node.rules.resize import ContainerSize
 from node.runtime import control_groups, host_files, kernel, logs, memory, procs
 from node.runtime.base import (
@@ -54,6 +55,7 @@ from node.runtime.base import (
 )
 from node.runtime.capabilities import bounding_set
 from node.runtime.entering import inside
+from node.runtime.environments import save_record, with_environment
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
 from node.runtime.helper.linux import can_seal_trees
 from node.runtime.image_users import plan_container
@@ -72,6 +74,8 @@ from node.runtime.seccomp.containers import filter_of, requested_profile
 from node.runtime.signals import stop_signal_number
 from node.runtime.starting import HelperStarts
 from node.runtime.stdio import container_streams, open_input, open_terminal
+from node.storage.memory_volumes import can_mount_memory
+from node.storage.secret_memory import SecretMemory
 
 __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 
@@ -140,6 +144,7 @@ class ProcessRuntime:
         self._keeper = KeeperLink()
         self._starts = HelperStarts(layout, self._record_start, self._save, self._keeper)
         self._wants_mounts = mounts
+        self._secret_memory = SecretMemory(may_mount=mounts and can_mount_memory())
         self._tasks: set[asyncio.Task[None]] = set()
         self._limits = RunLimits(reserved)
         self._priority_watch: asyncio.Task[None] | None = None
@@ -168,7 +173,7 @@ class ProcessRuntime:
             await sweep(frozenset(run.record.id for run in lost))
         await asyncio.gather(*map(self._finish_lost, lost))
         if self._images is not None:
-            await self._images.start()
+            await self._images.start(self._layout.saved_pods)
             self._images_watch = asyncio.get_running_loop().create_task(self._watch_images(self._images))
 
     async def find_features(self, *, is_routed: bool) -> None:
@@ -220,7 +225,7 @@ class ProcessRuntime:
                 log.warning("unreadable record dropped path=%s", path)
                 path.unlink()
                 continue
-            runs.append(ContainerRun(record))
+            runs.append(ContainerRun(with_environment(self._layout, self._secret_memory, record)))
         return runs
 
     @property
@@ -442,6 +447,7 @@ class ProcessRuntime:
             cwd=cwd,
             stop_signal=config.stop_signal,
             env=dict(config.env),
+            env_has_secrets=bool(secrets_of(config.container)),
             run_as=config.run_as,
             namespaces=namespaces.kind if namespaces is not None else "",
             seccomp=privileges.seccomp,
@@ -676,7 +682,7 @@ class ProcessRuntime:
         return self._layout.record(record.pod_uid, record.id).with_suffix(".exit")
 
     def _save(self, run: ContainerRun) -> None:
-        write_json(self._layout.record(run.record.pod_uid, run.record.id), run.record.to_json())
+        save_record(self._layout, self._secret_memory, run.record)
 
     async def _watch_images(self, images: ImageStore) -> None:
         while True:

@@ -37,8 +37,10 @@ class ContainerRecord:
     cwd: str
     stop_signal: str
     created_at_ms: int
-    #: The environment of the container, for commands that run in it; None: the record is from an earlier release.
+    #: The environment of the container, for commands that run in it; None: it is unknown. See ``environments``.
     env: dict[str, str] | None = None
+    #: Earlier releases did not say whether the environment has values of Secrets.
+    env_has_secrets: bool = True
     #: The user, the group and further groups; empty: those of the agent.
     run_as: Sequence[int] = ()
     #: The kind of the container's namespaces for :func:`node.runtime.mounts.enter`; empty: those of the host.

@@ -76,6 +76,8 @@ def why_never_for_agent(agent: Identity, method: str, request: Any) -> str:
             return f"a node does not read {request.resource[:64]!r}"
         if request.resource in _ONE_BY_ONE and method != "GET":
             return f"a node reads the {request.resource} that its pods name, one by one"
+        if request.resource == "events" and method != "GET":
+            return "a node reads only single events, to update its own"
         if request.resource in _FOR_POD and not (request.for_pod or request.for_ingress):
             return f"a node reads a {request.resource.removesuffix('s')} for a pod, which it must name"
     return ""

@@ -152,7 +152,7 @@ class CriRuntime:
         self._pod_logs = PodLogs(layout.logs, pod_logs)
         self._clock = clock
         self._client = CriClient(address)
-        self._images = Images(self._client, clock)
+        self._images = Images(self._client, clock, layout)
         self._image_mounts = ImageMounts(address, layout)
         self._cursor = AddressCursor(layout.root)
         self._sandboxes: dict[str, _Sandbox] = {}
@@ -188,7 +188,7 @@ class CriRuntime:
             await self._clock.sleep(_RETRY_S)
         await self._ask_health()
         # Separate tasks are necessary, because a runtime may take minutes to remove a pod.
-        work = (self._repeat(self._relist), self._repeat(self._tidy), self._watch_health())
+        work = (self._repeat(self._relist), self._repeat(self._tidy), self._watch_health(), self._images.classify())
         self._tasks = [asyncio.get_running_loop().create_task(one) for one in work]
 
     async def _connect(self) -> None:
@@ -201,6 +201,7 @@ class CriRuntime:
             if uid not in self._sandboxes or self._sandboxes[uid].attempt < attempt:
                 self._sandboxes[uid] = _Sandbox(sandbox.id, attempt)
         await self._relist()
+        await self._images.load()
 
     async def _has_systemd_cgroups(self) -> bool:
         runtime = self._client.runtime
