@@ -50,5 +50,6 @@ def _masked(line: bytes) -> bytes:
 
 def _overwrite(line: bytes) -> None:
     start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_ARG_START])
-    with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
-        os.pwrite(memory.fileno(), line, start)
+    with Path("/proc/self/mem").open("r+b") as memory:
+        memory.seek(start)
+        memory.write(line)

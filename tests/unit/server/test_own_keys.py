@@ -19,7 +19,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.server.own_keys import OwnKeyEncryption
-from tests.unit.server.test_encryption_keys import Owner
+from tests.unit.server.encryption_support import Owner
 
 KEY = TOKEN_KEYS + b"000001"
 
