@@ -6,7 +6,7 @@ Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and fo
 - Values: ``names``, ``labels``, ``selector_text``, ``quantity``, ``cron``, ``job_indexes``, ``conditions``.
 - Rules that all kinds share: ``validation``. Callers and the attributes of their requests: ``users``.
 - Pods and nodes: ``pod_amounts``, ``pod_states``, ``pod_mobility``, ``tolerations``, ``node_kinds``,
-  ``node_selection``, ``agent_support``, ``protections``, ``pod_moves``.
+  ``node_selection``, ``agent_support``, ``protections``, ``sysctls``, ``pod_moves``.
 - Other kinds: ``volumes``, ``ingresses``, ``ingress_annotations``, ``network_policies``, ``load_balancers``,
   ``movable_addresses``, ``api_service``, ``quota_usage``.
 - Claims, volumes and storage classes together: ``storage_tables``.

@@ -7,7 +7,6 @@ so they are rejected only if they would not even fit on the empty node.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from controlplane.kube.node_selection import selects_node
@@ -19,18 +18,10 @@ from node.rules.pressure import is_critical
 from node.rules.resize import Shortage, find_shortage
 from node.rules.static_pods import is_static
 
-__all__ = ["Rejection", "needs_node_object", "rejection_of", "unsafe_sysctls"]
+__all__ = ["Rejection", "needs_node_object", "rejection_of"]
 
 _OS: Final = "linux"
 _OS_LABEL: Final = "kubernetes.io/os"
-#: The sysctls that cannot affect other pods or the node.
-_SAFE_SYSCTLS: Final = (
-    "kernel.shm_rmid_forced", "net.ipv4.ip_local_port_range", "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range", "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl", "net.ipv4.tcp_keepalive_probes", "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_notsent_lowat", "net.ipv4.tcp_rmem", "net.ipv4.tcp_slow_start_after_idle", "net.ipv4.tcp_syncookies",
-    "net.ipv4.tcp_wmem",
-)  # fmt: skip
 
 
 class Rejection(NamedTuple):
@@ -83,13 +74,6 @@ def rejection_of(
         return Rejection("OutOfpods", Shortage("pods", 1, len(running), pods_max).message)
     shortage = find_shortage(pod, running, allocatable)
     return None if shortage is None else Rejection(f"OutOf{shortage.resource}", shortage.message)
-
-
-def unsafe_sysctls(pod: Pod, allowed: Sequence[str]) -> list[str]:
-    """Return the sysctls of a pod that are neither safe nor ``allowed``, which has names and patterns with ``*``."""
-    patterns = [one.replace("/", ".") for one in (*_SAFE_SYSCTLS, *allowed)]
-    names = [one.name for one in pod.spec.securityContext.sysctls]
-    return [name for name in names if not any(fnmatchcase(name.replace("/", "."), one) for one in patterns)]
 
 
 def _for_another_os(pod: Pod) -> Rejection | None:

@@ -33,6 +33,7 @@ from node.runtime.base import (
     Mount,
     RuntimeFeatures,
 )
+from node.storage.mount_options import saved_restrictions
 from node.storage.pod_sources import NotNowError, PodSources, SharedSources
 from node.storage.shared_memory_volumes import has_shared_memory, make_in_shared_memory
 from node.storage.volumes import PodVolumes, VolumeError
@@ -122,7 +123,7 @@ class ContainerConfigs:
             config_maps = {one: await self._sources.config_map(pod, one) for one in sorted(config_maps_of(container))}
             secrets = {one: await self._sources.secret(pod, one) for one in sorted(secrets_of(container))}
             env = build_env(pod, container, facts, config_maps, secrets, await self._volumes.env_files(pod, container))
-            mounts = await self._volumes.mounts(pod, container, env)
+            mounts = self._with_options(pod, container, await self._volumes.mounts(pod, container, env))
             files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []
         except OSError as error:
             raise CreateError("CreateContainerError", f"volumes: {error}") from error
@@ -133,9 +134,12 @@ class ContainerConfigs:
         if not self._images and any(one.is_device and one.read_only for one in mounts):
             # A read-only mount does not prevent writes to a device.
             raise VolumeError("a readOnly claim in volumeDevices needs an agent with --runtime cri")
-        mounts = _with_options(mounts, container)
         for one in mounts:
-            if one.options and Protection.MOUNT_OPTIONS in self.lacking():
+            if (
+                one.options
+                and not (self._images and one.options == ("ro",))
+                and Protection.MOUNT_OPTIONS in self.lacking()
+            ):
                 needs = Protection.MOUNT_OPTIONS.needs
                 raise VolumeError(f"the mount options {','.join(one.options)} of {one.path} need {needs}")
         if not self._has_recursive_mounts(pod):
@@ -174,6 +178,16 @@ class ContainerConfigs:
             container=container,
             pull_credentials=await self._pull_credentials(pod) if pulls else (),
         )
+
+    def _with_options(self, pod: Pod, container: Container, mounts: list[Mount]) -> list[Mount]:
+        """Add ``bindMountOptions``, and the restrictions of PersistentVolumes. The mounts begin with those of
+        ``volumeMounts``. Raises OSError."""
+        restricted = list(mounts)
+        for index, asked in enumerate(container.volumeMounts):
+            options = (*saved_restrictions(self._layout.volume(pod.metadata.uid, asked.name)), *asked.bindMountOptions)
+            read_only = mounts[index].read_only or "ro" in options
+            restricted[index] = replace(mounts[index], options=options, read_only=read_only)
+        return restricted
 
     def ignored_fields(self, pod: Pod) -> list[str]:
         """Return the fields of a pod that have no effect on this node."""
@@ -238,13 +252,6 @@ class ContainerConfigs:
             api=api,
             hostname=hostname_of(pod) or os.uname().nodename,
         )
-
-
-def _with_options(mounts: list[Mount], container: Container) -> list[Mount]:
-    """Add the ``bindMountOptions`` of a container to its mounts, which begin with those of ``volumeMounts``."""
-    pairs = zip(mounts, container.volumeMounts, strict=False)
-    restricted = [replace(mount, options=(*mount.options, *asked.bindMountOptions)) for mount, asked in pairs]
-    return [*restricted, *mounts[len(restricted) :]]
 
 
 def user_of(pod: Pod, container: Container, agent_uid: int, agent_gid: int) -> tuple[int, ...]:

@@ -17,10 +17,11 @@ from controlplane.base.clock import run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.failure_timings import refresh_interval_s
 from controlplane.kube.objects import pod_is_finished
+from controlplane.kube.sysctls import unsafe_sysctls
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
 from node import metrics
-from node.kubelet.admission import Rejection, needs_node_object, rejection_of, unsafe_sysctls
+from node.kubelet.admission import Rejection, needs_node_object, rejection_of
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pod_worker import PodWorker
 from node.layout import Layout, UnsafeNameError, read_json, write_atomic, write_json
@@ -402,7 +403,7 @@ class NodePods:
         self.workers[uid].confirm()
 
     def _check_sysctls(self, pod: Pod) -> Rejection | None:
-        names = ", ".join(unsafe_sysctls(pod, self._allowed_sysctls))
+        names = ", ".join(unsafe_sysctls(pod.spec, self._allowed_sysctls))
         if not names or pod.status.HasField("startTime"):
             return None
         return Rejection("SysctlForbidden", f"forbidden sysctl: the agent's --allowed-unsafe-sysctls lacks {names}")

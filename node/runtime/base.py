@@ -131,7 +131,7 @@ class Mount:
         image: the image of an image volume. Then the runtime provides the files, and ``source`` does not exist.
         recursive: whether ``read_only`` also applies to the mounts inside the volume.
         is_device: whether ``source`` is the block device of an entry of ``volumeDevices``.
-        options: further restrictions of the mount: ``nodev``, ``noexec`` or ``nosuid``.
+        options: further restrictions of the mount: ``nodev``, ``noexec``, ``nosuid`` or ``ro``.
     """
 
     path: str

@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
 from controlplane.base.clock import Clock
@@ -30,6 +30,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.rules.environment import ContainerConfigError
 from node.storage.device_volumes import FileSystem
+from node.storage.mount_options import restrictions_of
 from node.storage.nfs_volumes import NfsExport
 
 __all__ = [
@@ -60,7 +61,7 @@ class BoundVolume:
     """A persistent volume that a claim is bound to. ``handle`` is the name of a directory that an agent created.
     ``path`` is a path of the host. ``unsupported`` is the field that prevents agents from mounting the volume.
     ``file_system`` applies if the path of a ``local`` volume is a block device, unless ``is_block`` asks for the device
-    itself."""
+    itself. ``restrictions`` apply if the volume is a directory."""
 
     name: str
     handle: str = ""
@@ -71,6 +72,7 @@ class BoundVolume:
     nfs: NfsExport | None = None
     file_system: FileSystem | None = None
     is_block: bool = False
+    restrictions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,16 +182,17 @@ class ApiSources:
             return BoundVolume(name, unsupported=unsupported)
         source = volume.spec.persistentVolumeSource
         options = tuple(volume.spec.mountOptions)
+        bound = BoundVolume(name, restrictions=restrictions_of(volume))
         if source.HasField("nfs"):
             return BoundVolume(name, nfs=NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly, options))
         if source.HasField("hostPath"):
-            return BoundVolume(name, path=source.hostPath.path, type=source.hostPath.type, is_host_path=True)
+            return replace(bound, path=source.hostPath.path, type=source.hostPath.type, is_host_path=True)
         if source.HasField("local"):
             if set(volume.spec.accessModes) == {"ReadOnlyMany"}:  # other machines may have mounted the same disk
                 options += ("ro",)
             file_system, is_block = FileSystem(source.local.fsType, options), volume.spec.volumeMode == "Block"
-            return BoundVolume(name, path=source.local.path, file_system=file_system, is_block=is_block)
-        return BoundVolume(name, handle=source.csi.volumeHandle)
+            return replace(bound, path=source.local.path, file_system=file_system, is_block=is_block)
+        return replace(bound, handle=source.csi.volumeHandle)
 
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
         found = await self._read("runtimeclasses", pod, name)

@@ -235,6 +235,7 @@ def new_volume(claim: PersistentVolumeClaim, storage_class: StorageClass, node: 
     spec.accessModes.extend(claim.spec.accessModes)
     spec.persistentVolumeReclaimPolicy = storage_class.reclaimPolicy
     spec.storageClassName = storage_class.metadata.name
+    spec.mountOptions.extend(storage_class.mountOptions)
     spec.volumeMode = "Filesystem"
     ref, meta = spec.claimRef, claim.metadata
     ref.apiVersion, ref.kind, ref.namespace, ref.name, ref.uid = (

@@ -44,7 +44,7 @@ __all__ = ["main"]
 _MARKS = "QD_"
 _CONTAINER = "QD_CONTAINER_ID"
 _UMASK = 0o022
-_MOUNT_FLAGS = {"nodev": linux.NODEV, "noexec": linux.NOEXEC, "nosuid": linux.NOSUID}
+_MOUNT_FLAGS = {"nodev": linux.NODEV, "noexec": linux.NOEXEC, "nosuid": linux.NOSUID, "ro": linux.RDONLY}
 
 
 def main() -> None:
