@@ -30,6 +30,7 @@ from tests.upstream.command import ROOT, new_reports, run_command, say
 from tests.upstream.faults import FAULTS, GRACE, FaultRecord, under_faults
 from tests.upstream.images import filled_registry
 from tests.upstream.kubelets import KUBELET
+from tests.upstream.local import PLAIN_USER, running_local_cluster
 from tests.upstream.machines import NODES, SPARED, running_cluster
 from tests.upstream.results import RecordedRun, record_run
 from tests.upstream.selection import SETS, ginkgo_options, limit_of_host
@@ -52,7 +53,11 @@ def parse_arguments() -> argparse.Namespace:
     add("--tests", choices=SETS, help="the conformance tests (default), or the others that need no cloud")
     add("--focus", action="append", default=[], metavar="REGEX", help="run only the tests with a matching name")
     add("--failed-in", type=Path, metavar="FOLDER", help="run only the tests that failed in the run with these reports")
-    add("--runtime", choices=("process", "cri", KUBELET), help="cri is containerd; kubelet replaces our agents")
+    add(
+        "--runtime",
+        choices=("process", "cri", KUBELET, PLAIN_USER),
+        help="cri is containerd; kubelet replaces our agents; plain-user is a local cluster without root",
+    )
     add("--store", choices=("embedded", "etcd"), help="where the cluster keeps its state (default: embedded)")
     add("--faults", choices=FAULTS, help="kill leaders, or restart all replicas in turn; leaves out the serial tests")
     add("--images", metavar="REGISTRY", help="copy the real images from there, such as registry.k8s.io")
@@ -65,6 +70,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("on etcd, the replicas have no Raft leader to kill; use --faults restarts")
     if arguments.faults and arguments.runtime == KUBELET:
         parser.error("the cluster with kubelets has only one replica, so it cannot survive faults")
+    if arguments.runtime == PLAIN_USER and (arguments.faults or arguments.store == "etcd"):
+        parser.error("the local cluster runs without --faults and --store")
     try:
         for pattern in arguments.focus:
             re.compile(pattern)
@@ -83,7 +90,7 @@ def prepare(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"the suite needs more programs: apt install {' '.join(missing)}")
     if not arguments.images and not shutil.which("micromamba"):
         raise ConfigError("a stand-in needs conda-forge's CoreDNS: install micromamba, or set IMAGES=registry.k8s.io")
-    if arguments.runtime != "process" and (why := containerd.missing()):
+    if arguments.runtime in ("cri", KUBELET) and (why := containerd.missing()):
         raise ConfigError(f"cannot run containerd: {why}")
     current_kubernetes(("ginkgo", "kubectl", "e2e.test", "etcd", *[KUBELET] * (arguments.runtime == KUBELET)), say)
     filled_registry(arguments.images, say)
@@ -121,6 +128,31 @@ async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, repo
         return await run_suite([f"--procs={arguments.jobs}", *options], kubeconfig, reports, say)
 
 
+def run_on_machines(arguments: argparse.Namespace, reports: Path, faults: FaultRecord) -> tuple[int, list[str]]:
+    """Return the number of selected tests, and the errors in the logs."""
+    options = [GRACE] * (arguments.faults == "restarts")
+    say("starting the machines")
+    with running_cluster(
+        arguments.inside, filled_registry(arguments.images, say), reports / "logs", *options,
+        runtime=arguments.runtime, store=arguments.store, has_spared=arguments.faults == "kills",
+    ) as cluster:  # fmt: skip
+        logs = LogWatch(lambda: log_paths(cluster))
+        return asyncio.run(run_tests(arguments, cluster, reports, faults)), errors_in(logs)
+
+
+def run_on_local_cluster(arguments: argparse.Namespace, reports: Path) -> tuple[int, list[str]]:
+    """Return the number of selected tests, and the errors in the logs."""
+    say("starting the local cluster")
+    with running_local_cluster(arguments.inside, filled_registry(arguments.images, say), reports / "logs") as folder:
+        logs = LogWatch(lambda: list(folder.glob("logs/*.log")))
+        options = [f"--procs={arguments.jobs}", *ginkgo_options(arguments.tests, arguments.focus, only_parallel=False)]
+        return asyncio.run(run_suite(options, folder / "kubeconfig", reports, say)), errors_in(logs)
+
+
+def errors_in(logs: LogWatch) -> list[str]:
+    return sorted({f"{path.name} has an error: {summary(error)}" for path, error in logs.errors(())})
+
+
 def run_inside(arguments: argparse.Namespace) -> int:
     """Start the machines, run the tests, and report."""
     chosen = {name: value for name, default in _VARIABLES.items() if (value := getattr(arguments, name)) != default}
@@ -128,15 +160,11 @@ def run_inside(arguments: argparse.Namespace) -> int:
     commit = run_step("git", "rev-parse", "--short=8", "HEAD", cwd=ROOT).strip()
     is_changed = run_step("git", "status", "--porcelain", ":!docs", ":!*/results.json", f":!{RECORD}", cwd=ROOT)
     reports = new_reports("e2e")
-    faults, options = FaultRecord(), [GRACE] * (arguments.faults == "restarts")
-    say("starting the machines")
-    with running_cluster(
-        arguments.inside, filled_registry(arguments.images, say), reports / "logs", *options,
-        runtime=arguments.runtime, store=arguments.store, has_spared=arguments.faults == "kills",
-    ) as cluster:  # fmt: skip
-        logs = LogWatch(lambda: log_paths(cluster))
-        selected = asyncio.run(run_tests(arguments, cluster, reports, faults))
-        problems = sorted({f"{path.name} has an error: {summary(error)}" for path, error in logs.errors(())})
+    faults = FaultRecord()
+    if arguments.runtime == PLAIN_USER:
+        selected, problems = run_on_local_cluster(arguments, reports)
+    else:
+        selected, problems = run_on_machines(arguments, reports, faults)
     if not (reports / JUNIT).exists():
         raise ConfigError(f"the suite has ended without a report; see {reports / LOG}")
     if not selected:
