@@ -142,8 +142,7 @@ class AgentNetwork:
                 rand=rand,
                 has_bad_disk=has_bad_disk,
             )
-        if not self._containers:
-            proxy.on_sync(self._policies.services_changed)
+        proxy.on_sync(self._policies.services_changed)
 
     def _choose_mechanisms(self) -> Mechanisms:
         config, layout = self._config, self._layout
@@ -155,9 +154,11 @@ class AgentNetwork:
         return Mechanisms(
             table,
             why_container_unfiltered if self._containers else partial(why_process_unfiltered, layout),
-            file=self._policy_folder / f"{config.name}.json",
+            file=config.state_dir / "policies.json",
+            link=self._policy_folder / f"{config.name}.json",
             describe_node=self._describe_node,
             frontends=self._frontends,
+            needs_frontends=lambda: any(layout.pod_network(uid).exists() for uid in layout.pod_uids()),
             has_pod=lambda uid: layout.pod(uid).exists(),
             has_started=lambda uid: self._containers or any(layout.records(uid).glob("*.json")),
         )
@@ -179,11 +180,8 @@ class AgentNetwork:
         return replace(node, own_range=range_of(self._ips.cidr), cluster_range=range_of(cluster))
 
     def _frontends(self) -> dict[str, Sequence[Endpoint]]:
-        """Return the endpoints of all Services, if pods can have network helpers."""
-        if self._proxy is None or self._containers:
-            return {}
-        found = self._proxy.endpoints().items()
-        return {frontend_key(one.ip, one.port, one.protocol): [x for x in ends if is_ipv4(x[0])] for one, ends in found}
+        found = self._proxy.endpoints().items() if self._proxy is not None else ()
+        return {frontend_key(one.ip, one.port, one.protocol): ends for one, ends in found}
 
     def _make_proxy(self, client: NodeView, clock: Clock, rand: Rand) -> ServiceProxy:
         config = self._config

@@ -1,7 +1,7 @@
 """Enforces NetworkPolicies in the processes that relay connections: the network helpers of pods, the userspace proxy,
 host ports and the Ingress.
 
-Each agent keeps a file with its :class:`NodePolicies` in a folder, which the nodes of a local cluster share. A relay
+Each agent links a file with its :class:`NodePolicies` into a folder, which the nodes of a local cluster share. A relay
 judges each new connection by all files there, with the true client and the final endpoint. So it needs no running
 agent. Then it connects from the client's address, so that a node whose file it lacks can judge the connection too.
 
@@ -163,7 +163,7 @@ class PolicyGate:
 
     def _files(self, folder: Path) -> Iterator[tuple[_Version, NodePolicies]]:
         for name in (one for one in os.listdir(folder) if one.endswith(".json")):
-            with suppress(FileNotFoundError):  # the node has just stopped
+            with suppress(FileNotFoundError):  # the node was removed
                 status = os.stat(f"{folder}/{name}")
                 version = name, status.st_ino, status.st_mtime_ns
                 yield version, self._read.get(version) or NodePolicies.decode((folder / name).read_bytes())

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -126,7 +127,7 @@ class PolicyEnforcer:
 
     def services_changed(self) -> None:
         """Update the file for relays, if it has the endpoints of Services."""
-        if self._policy_topics():
+        if self._policy_topics() and self._mechanisms.needs_frontends():
             self._changed.set()
 
     async def _restore_table(self) -> None:
@@ -159,18 +160,21 @@ class PolicyEnforcer:
         return start.refusal and f"a NetworkPolicy selects this pod, but cannot be enforced: {start.refusal}"
 
     async def stop(self, *, leave: bool = False) -> None:
-        """Remove the rules, unless ``leave`` is true because the pods keep running."""
+        """Remove the table, unless ``leave`` is true because the pods keep running. The file stays, because the next
+        agent may restart pods before it has a view."""
         try:
             if not leave:
                 await self._keep_table(Isolation())
-                self.remove_file()
         except OSError as error:
             log.warning("event=policy-table-kept reason=%s", error)
 
     def remove_file(self) -> None:
-        """Let the relays allow all connections. Raises OSError."""
-        if self._mechanisms.file is not None and self._mechanisms.file.exists():
-            self._mechanisms.file.unlink()
+        """Let the relays allow all connections."""
+        try:
+            if self._mechanisms.file is not None:
+                self._mechanisms.file.unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("event=policy_file_kept reason=%s", error)
 
     def _view_changed(self, updates: Sequence[TopicUpdate]) -> None:
         if not self.enforced.is_set() or any(one.name not in KINDS and one.name != OWN_NODE for one in updates):
@@ -253,18 +257,18 @@ class PolicyEnforcer:
             await self._load(await asyncio.to_thread(ruleset, self._mechanisms.table, isolation))
 
     async def _keep_file(self, isolation: Isolation) -> None:
-        path = self._mechanisms.file
-        if path is None:
+        path, link = self._mechanisms.file, self._mechanisms.link
+        if path is None or link is None:
             return
         node = replace(self._mechanisms.describe_node(), isolation=isolation)
-        if any(isolation.pods.values()):
+        if any(isolation.pods.values()) and self._mechanisms.needs_frontends():
             node = replace(node, frontends=self._mechanisms.frontends())
         data = node.encode()
         if data != self._written or not path.exists():
-            path.parent.mkdir(exist_ok=True)
             # Relays refuse all connections while a file is damaged, so it must survive a power failure.
             await asyncio.to_thread(replace_file, path, data, durable=True)
             self._written = data
+        _link(link, path)
 
     async def _load(self, text: str) -> None:
         """Replace the table, or remove it if ``text`` is empty. Raises OSError."""
@@ -290,3 +294,10 @@ class PolicyEnforcer:
         self._reported = {(pod.metadata.uid, why) for pod, why in unfiltered}
         problems = (f"NetworkPolicies cannot be enforced for pod {queue_key(pod)}: {why}" for pod, why in unfiltered)
         self.problem = min(problems, default="")
+
+
+def _link(link: Path, target: Path) -> None:
+    if not (link.exists() and link.samefile(target)):
+        link.parent.mkdir(exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(os.path.relpath(target.resolve(), link.parent.resolve()))

@@ -25,8 +25,10 @@ class Mechanisms:
     Attributes:
         table: the name of its nftables table; empty: the kernel filters nothing.
         file: the file for its relays; None: it has no relays.
+        link: the relays find the file by this link, which leads nowhere once the node's directory is deleted.
         describe_node: returns the contents of that file, without the policies and the frontends.
-        frontends: returns the endpoints of Services, if network helpers need them.
+        frontends: returns the endpoints of Services.
+        needs_frontends: returns whether a pod has a network helper, which alone reads them.
         why_unfiltered: returns why no mechanism filters a pod that has its sandbox; empty: one does.
         has_pod: returns whether the node still has the pod with this UID.
         has_started: returns whether a container of the pod with this UID was created.
@@ -35,8 +37,10 @@ class Mechanisms:
     table: str
     why_unfiltered: Callable[[Pod], str]
     file: Path | None = None
+    link: Path | None = None
     describe_node: Callable[[], NodePolicies] = NodePolicies
     frontends: Callable[[], Mapping[str, Sequence[tuple[str, int]]]] = dict
+    needs_frontends: Callable[[], bool] = bool
     has_pod: Callable[[str], bool] = lambda _uid: True
     has_started: Callable[[str], bool] = lambda _uid: True
 

@@ -12,7 +12,7 @@ def page() -> Iterator[str]:
     yield "# Kinds"
     yield (
         "The API validates and stores all of these kinds. The control plane acts on most of them; the others are "
-        "for programs that you run. Agents with nftables also "
+        "for programs that you run. Agents also "
         "[enforce NetworkPolicies](../operating/services.md#networkpolicies)."
     )
     yield table(

@@ -11,6 +11,8 @@ import pytest
 from controlplane.base.clock import run_until_first
 from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.network_policies import NETWORK_POLICIES
+from controlplane.network.allowances import Flow
+from controlplane.network.policy_gate import PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.views.node_view import NodeView
 from node.policy.enforcer import PolicyEnforcer
@@ -134,6 +136,21 @@ async def test_without_a_replica_pods_wait_only_on_a_node_that_had_isolated_pods
     await rig.client.apply(manifest("db"))
     await rig.until(lambda: rig.has("drop"))
     assert not await rig.isolate(rig.new_enforcer(), running("db", "10.0.0.1"), step_s=10)
+
+
+async def test_relays_keep_the_rules_of_a_stopped_agent_until_its_directory_is_deleted(rig: Rig) -> None:
+    file, gate, flow = rig.folder / "rules", PolicyGate(rig.folder / "shared"), Flow("10.0.0.9", "10.0.0.1", 80, "tcp")
+    mechanisms = Mechanisms("", lambda _: "", file=file, link=rig.folder / "shared" / "node.json")
+    enforcer = PolicyEnforcer(rig.view, mechanisms, rig.folder, clock=rig.clock, report=print)
+    await rig.client.apply(manifest("db"))
+    task = asyncio.create_task(enforcer.run())
+    await rig.until(lambda: not gate.allows(flow))
+    task.cancel()
+    await asyncio.wait([task])
+    await enforcer.stop()
+    assert not gate.allows(flow)
+    file.unlink()
+    assert gate.allows(flow)
 
 
 async def test_refused_rules_are_reported_once_and_tried_again(rig: Rig) -> None:
