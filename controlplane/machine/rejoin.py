@@ -197,7 +197,7 @@ def _set_aside(
         sync_directory(kept)
         sync_directory(data)
         outdated = [pki.files(one).cert for one in machine.identities]
-        outdated += [folder / name for name in ("moved.json", "upgrade.json", "restore.json")]
+        outdated += [folder / name for name in ("moved.json", "upgrade.json", "restore.json", "old-access.json")]
         if not is_own:  # the list would revoke machines of the same names in the other cluster
             outdated += [pki.revoked_names, pki.folder / RETIRED_FILE]
         for path in outdated:
