@@ -29,8 +29,8 @@ __all__ = ["delete_data", "member_of", "own_files", "stop_machine"]
 _OURS: Final = (
     "node", "replica", "outbox", "pki", f"backups/{'[0-9a-f]' * 16}*", "backups/cluster-keys.json*",
     "backups/.fetching", "run/agent.json", "run/command.json", "run/replica.json", "log/agent.log*", "log/replica.log*",
-    "kubeconfig", "moved.json", "upgrade.json", "old-access.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
-    "before-restore-*", "before-new-cluster-*",
+    "kubeconfig", "moved.json", "upgrade.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
+    "before-restore-*", "before-new-cluster-*", "old-access.json",
     "movable-addresses", ".tmp-*-????????", "backups/.tmp-*-????????", "run/.tmp-*-????????",
     HARDWARE_FILE, "restored-from", "restore.json", trial.FOLDER, "cluster-settings.json", "machine.json",
 )  # fmt: skip
