@@ -77,12 +77,12 @@ from node.rules.static_pods import StaticPods, mirror_of
 from node.runtime.base import Runtime, features_of
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
+from node.runtime.secret_memory import can_mount_memory
 from node.runtime_start import standing_by
 from node.serving.image_server import ImageServer
 from node.serving.server import AgentServer
 from node.serving.usage_paths import UsagePaths
 from node.stats.collector import NodeStats
-from node.storage.memory_volumes import can_mount_memory
 from node.storage.persistent_volumes import PersistentVolumes
 from node.storage.pod_certificates import PodCertificates
 from node.storage.pod_sources import ApiSources

@@ -4,6 +4,7 @@
 - Before a start: ``host_files`` (``image: host``), ``image_users``, ``capabilities``, ``seccomp``, ``stdio``,
   ``last_words``.
 - A start: ``starting``, ``pod_namespaces``, ``mounts`` and ``helper_link`` talk to the program in ``helper``.
+- Secrets stay off the disk: ``secret_memory``, ``environments``.
 - Exit codes: ``keeper`` is the parent of containers, and ``keeper_link`` talks to it.
 - Commands, probes and hooks: ``entering``, ``execute``.
 - Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``, ``pod_sockets``.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from node.layout import Layout, read_json, write_json
 from node.runtime.record import ContainerRecord
-from node.storage.secret_memory import SecretMemory, is_in_memory
+from node.runtime.secret_memory import SecretMemory, is_in_memory
 
 __all__ = ["save_record", "with_environment"]
 

@@ -71,11 +71,10 @@ from node.runtime.run_limits import RunLimits
 from node.runtime.runs import ContainerRun
 from node.runtime.seccomp import library as libseccomp
 from node.runtime.seccomp.containers import filter_of, requested_profile
+from node.runtime.secret_memory import SecretMemory, can_mount_memory
 from node.runtime.signals import stop_signal_number
 from node.runtime.starting import HelperStarts
 from node.runtime.stdio import container_streams, open_input, open_terminal
-from node.storage.memory_volumes import can_mount_memory
-from node.storage.secret_memory import SecretMemory
 
 __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 

@@ -2,6 +2,5 @@
 
 ``pod_sources`` and ``pod_certificates`` get the contents from the API. ``memory_volumes``, ``nfs_volumes``,
 ``device_volumes`` and ``persistent_volumes`` each serve one type of volume. ``mount_points`` keeps mounts outside the
-folders of pods, and ``slow_calls`` keeps a silent NFS server from blocking the agent. ``secret_memory`` keeps Secrets
-and tokens off the disk.
+folders of pods, and ``slow_calls`` keeps a silent NFS server from blocking the agent.
 """

@@ -8,7 +8,6 @@ the pod has ended, because the pod's object may exist for much longer.
 from __future__ import annotations
 
 import os
-import tempfile
 from pathlib import Path
 
 import psutil
@@ -21,18 +20,7 @@ from node.rules.reserves import RULES
 from node.runtime.available_memory import available_memory
 from node.runtime.helper.linux import mount_memory
 
-__all__ = ["can_mount_memory", "is_in_memory", "make_in_memory", "release_memory"]
-
-
-def can_mount_memory() -> bool:
-    """Return whether this agent may mount file systems in memory, after a test. This usually needs root."""
-    try:
-        with tempfile.TemporaryDirectory() as directory:
-            mount_memory(directory, 4096)
-            unmount_below(Path(directory))
-    except OSError:
-        return False
-    return True
+__all__ = ["is_in_memory", "make_in_memory", "release_memory"]
 
 
 def is_in_memory(volume: Volume) -> bool:

@@ -60,9 +60,9 @@ from node.rules.environment import (
     resource_value,
 )
 from node.rules.restart import ephemeral_containers
+from node.runtime import secret_memory
 from node.runtime.base import Mount
 from node.runtime.helper.linux import at, open_beneath
-from node.storage import secret_memory
 from node.storage.device_volumes import DEVICE_FILE, map_device, mount_device
 from node.storage.memory_volumes import is_in_memory, make_in_memory
 from node.storage.mount_points import RAW_DEVICES, is_mount_point

@@ -35,10 +35,9 @@ from node.ingress import connections as ingress_connections
 from node.ingress import exchange as ingress_exchange
 from node.ingress import forward as ingress_forward
 from node.ingress import server as ingress
-from node.runtime import terminal_helper
+from node.runtime import secret_memory, terminal_helper
 from node.serving import exec as node_exec
 from node.serving import forward as node_forward
-from node.storage import secret_memory
 from tests.manual.markdown import table
 
 #: The code limits computations by steps. Users think in time.

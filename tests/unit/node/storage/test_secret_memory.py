@@ -16,8 +16,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Secret
 from node.layout import read_json, write_json
 from node.runtime.environments import save_record, with_environment
 from node.runtime.record import ContainerRecord
-from node.storage.memory_volumes import can_mount_memory
-from node.storage.secret_memory import SecretMemory
+from node.runtime.secret_memory import SecretMemory, can_mount_memory
 from node.storage.volumes import PodVolumes, VolumeError
 from tests.conftest import not_run
 from tests.unit.node.storage.volumes_support import Volumes

@@ -7,15 +7,16 @@ reboot, and ``unmount_below`` frees both. An agent that can do neither uses the 
 from __future__ import annotations
 
 import os
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import remove_tree
+from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.memory_links import can_link_to_memory, leads_to_memory, link_to_memory
 from node.runtime.helper import linux
 
-__all__ = ["SecretMemory", "has_mounts_of", "is_in_memory", "is_lost"]
+__all__ = ["SecretMemory", "can_mount_memory", "has_mounts_of", "is_in_memory", "is_lost"]
 
 #: The size of one mounted directory.
 _BYTES_MAX: Final = 256 << 20
@@ -45,6 +46,17 @@ class SecretMemory:
         directory.mkdir(exist_ok=True)
         if self._may_mount:
             linux.mount("tmpfs", str(directory), "tmpfs", linux.NOSUID | linux.NODEV, f"size={_BYTES_MAX},mode=755")
+
+
+def can_mount_memory() -> bool:
+    """Return whether this agent may mount file systems in memory, after a test. This usually needs root."""
+    try:
+        with tempfile.TemporaryDirectory() as directory:
+            linux.mount_memory(directory, 4096)
+            unmount_below(Path(directory))
+    except OSError:
+        return False
+    return True
 
 
 def is_in_memory(directory: Path) -> bool:
