@@ -135,11 +135,8 @@ class ContainerConfigs:
             # A read-only mount does not prevent writes to a device.
             raise VolumeError("a readOnly claim in volumeDevices needs an agent with --runtime cri")
         for one in mounts:
-            if (
-                one.options
-                and not (self._images and one.options == ("ro",))
-                and Protection.MOUNT_OPTIONS in self.lacking()
-            ):
+            is_plain = not one.options or (self._images and one.options == ("ro",))
+            if not is_plain and Protection.MOUNT_OPTIONS in self.lacking():
                 needs = Protection.MOUNT_OPTIONS.needs
                 raise VolumeError(f"the mount options {','.join(one.options)} of {one.path} need {needs}")
         if not self._has_recursive_mounts(pod):

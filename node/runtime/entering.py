@@ -66,5 +66,8 @@ def _check_program(record: ContainerRecord, program: str, env: Mapping[str, str]
     """Raise FileNotFoundError if a container lacks a program. Otherwise the error would be in the command's output."""
     root = f"/proc/{record.pid}/root"
     places = [""] if "/" in program else env.get("PATH", os.defpath).split(os.pathsep)
-    if not any(os.path.lexists(resolve_inside(root, os.path.join(record.cwd, one, program))) for one in places):
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+    for place in places:
+        with contextlib.suppress(PermissionError):  # as in a shell, the search goes on
+            if os.path.lexists(resolve_inside(root, os.path.join(record.cwd, place, program))):
+                return
+    raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))

@@ -45,6 +45,17 @@
   name: ^(other value|warning extra)$
   path: ^metadata\.annotations\.deprecated\.daemonset\.template\.generation$|^spec\.template\.metadata\.annotations\[\]$
   quarterdeck: '^"\d+"$|has no effect any more'
+- &restriction
+  deliberate: >-
+    A pod keeps `bindMountOptions`, the `mode` of an `emptyDir` or a gRPC probe, and the `user` and `defaultUser` of a
+    volume's files. Kubernetes drops them, because their feature gates are off.
+  reason: They restrict the pod, so an agent enforces them or refuses the pod.
+  name: ^(other value|owner extra|too strict|cause extra)$
+  path: \.(bindMountOptions|defaultUser|(emptyDir|grpc)\.mode|(items\[\]|serviceAccountToken|clusterTrustBundle|podCertificate)\.user)(\[\])?$
+- <<: *restriction  # so the spec has changed
+  case: 'alpha-fields|bindMountOptions|defaultUser|"mode": "TLS"|emptyDir(\.mode =| = \{"mode")'
+  name: ^(generation|too strict|cause extra)$
+  path: ^metadata\.generation$|^spec(\.template(\.spec)?)?$
 - &dropped-item
   gap: In a list that is dropped because its feature gate is off, nobody owns the missing name or quantity of an item.
   name: ^owner (missing|extra)$

@@ -286,6 +286,8 @@ def _validate_mounts(container: core.Container, volumes: Volumes, path: str, fau
             if mount.subPath:
                 faults.invalid(f"{at}.subPathExpr", mount.subPathExpr, "may not be specified with `subPath`")
             validate_relative_path(mount.subPathExpr, f"{path}.subPathExpr", faults)
+        for option in mount.bindMountOptions:
+            faults.one_of(f"{at}.bindMountOptions", option, ("nodev", "noexec", "nosuid"))
         if mount.HasField("mountPropagation") or mount.HasField("recursiveReadOnly"):
             _validate_mount_modes(mount, path, faults, is_privileged=container.securityContext.privileged)
 

@@ -1,7 +1,7 @@
 """Defaults of pods and pod templates. The functions change their messages in place.
 
-They also drop the fields whose feature gate is off by default, as Kubernetes does. The exception is ``stopSignal``,
-because agents act on it.
+They also drop the fields whose feature gate is off by default, as Kubernetes does. The exceptions are
+``stopSignal``, because agents act on it, and the fields that restrict a pod, which must never be lost silently.
 """
 
 from __future__ import annotations
@@ -234,12 +234,8 @@ def _default_volume_source(source: core.VolumeSource) -> None:
         if name in ("configMap", "secret", "projected", "downwardAPI"):
             if not member.HasField("defaultMode"):
                 member.defaultMode = 0o644
-            member.ClearField("defaultUser")
-            is_projected = name == "projected"
-            for part in [part for one in member.sources for _, part in one.ListFields()] if is_projected else [member]:
-                _default_files(part)
-        elif name == "emptyDir":
-            member.ClearField("mode")
+            for one in member.sources if name == "projected" else ():
+                _default_token(one)
         elif name == "image":
             member.pullPolicy = member.pullPolicy or _pull_policy(member.reference)
         elif name == "ephemeral" and member.HasField("volumeClaimTemplate"):
@@ -250,12 +246,9 @@ def _default_volume_source(source: core.VolumeSource) -> None:
             default_storage_source(name, member)
 
 
-def _default_files(source: Any) -> None:
-    """Complete a source of files, which has a list of items or is a single item itself."""
-    for item in getattr(source, "items", (source,)):
-        item.ClearField("user")
-    if isinstance(source, core.ServiceAccountTokenProjection) and not source.HasField("expirationSeconds"):
-        source.expirationSeconds = 3_600
+def _default_token(source: core.VolumeProjection) -> None:
+    if source.HasField("serviceAccountToken") and not source.serviceAccountToken.HasField("expirationSeconds"):
+        source.serviceAccountToken.expirationSeconds = 3_600
 
 
 def default_container(container: core.Container | core.EphemeralContainerCommon) -> None:
@@ -284,10 +277,6 @@ def _default_variable(variable: core.EnvVar) -> None:
             source.fileKeyRef.optional = False
 
 
-def _default_mount(mount: core.VolumeMount) -> None:
-    mount.ClearField("bindMountOptions")
-
-
 def _default_probe(probe: core.Probe) -> None:
     for name, default in _PROBE_DEFAULTS.items():
         setattr(probe, name, getattr(probe, name) or default)
@@ -295,8 +284,6 @@ def _default_probe(probe: core.Probe) -> None:
         get = probe.handler.httpGet
         get.scheme, get.path = get.scheme or "HTTP", get.path or "/"
         get.ClearField("protocol")
-    if probe.handler.HasField("grpc"):
-        probe.handler.grpc.ClearField("mode")
 
 
 def _default_lifecycle(lifecycle: core.Lifecycle) -> None:
@@ -330,7 +317,6 @@ _CONTAINER_DEFAULTS: Final[dict[str, Callable[[Any], None]]] = {
     "ports": _default_port,
     "env": _default_variable,
     "resources": round_up_resources,
-    "volumeMounts": _default_mount,
     "livenessProbe": _default_probe,
     "readinessProbe": _default_probe,
     "lifecycle": _default_lifecycle,
