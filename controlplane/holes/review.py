@@ -19,6 +19,7 @@ from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.outside_access import find_open_ingresses, find_open_load_balancers
 from controlplane.holes.pod_security import find_pods_refused_by_default
 from controlplane.holes.private_images import find_borrowed_images
+from controlplane.holes.protections import find_unprotected_pods
 from controlplane.holes.reliance import Reliance
 from controlplane.holes.users import find_users_without_roles
 from controlplane.recovery.resources import Contents, contents_of
@@ -29,6 +30,7 @@ __all__ = ["FINDERS", "review_namespace", "review_snapshot"]
 
 FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (
     find_users_without_roles,
+    find_unprotected_pods,
     find_pods_refused_by_default,
     find_open_ingresses,
     find_open_load_balancers,

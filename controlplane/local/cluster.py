@@ -6,7 +6,6 @@ Layout of the folder::
       cluster.json              the cluster's specification (spec.py)
       cloud.yaml                configuration of the local cloud provider (docs/operating/cloud.md)
       registries.yaml           mirrors, credentials and certificates of image registries, if a user has written it
-      strict-pods               if this file exists, agents start with --strict-pods; new clusters have it
       shared                    exists once somebody else has got access, and says how (base/sharing.py)
       run/NAME.json             pid records (processes.py)
       logs/NAME.log             output of each process
@@ -80,8 +79,6 @@ FOLDER = ".quarterdeck"
 #: answers.
 EVERY_NAME = "localhost"
 _AGENT_STOP_TIMEOUT_S = 15.0
-#: This setting is a file, because earlier releases refuse a cluster.json with unknown fields.
-_STRICT_PODS: Final = "strict-pods"
 #: Mode of folders that contain files of pods. Pods may run as other users, who must be able to enter the folders.
 _PASSABLE: Final = 0o711
 _MODES: Final = {
@@ -127,7 +124,6 @@ class LocalCluster:
             for part in ("run", "logs", "replicas", "nodes", "snapshots", "images", *(("etcd",) if spec.store else ())):
                 (root / part).mkdir(exist_ok=True)
             _close(root)
-            (root / _STRICT_PODS).touch(0o600)
             spec.save(root / "cluster.json")
             if spec.tls and not (pki := _pki(root)).exists:
                 pki.create(pki.folder)
@@ -366,8 +362,6 @@ class LocalCluster:
                 registries=self.root.resolve() / "registries.yaml" if name not in self.sources else None,
                 api_listen=spec.api_address if self._knows(name, "--api-listen") and spec.hosts != "netns" else "",
             )
-            if name not in self.sources and (self.root / _STRICT_PODS).exists():
-                argv.append("--strict-pods")
             # Replicas proxy to the node's address, and Prometheus scrapes 127.0.0.1.
             is_split = split_address(node.listen)[0] != split_address(node.metrics)[0]
             return [*argv, "--metrics-on-node-address"] if is_split and name not in self.sources else argv

@@ -77,7 +77,6 @@ class LocalPodInfo:
     hostname: str = ""
     #: Variables that name the addresses of the API and of other Services.
     api: Mapping[str, str] = field(default_factory=dict)
-    is_strict: bool = True
 
 
 def config_maps_of(container: Container) -> frozenset[str]:

@@ -65,6 +65,7 @@ from node.runtime.base import Mount
 from node.runtime.helper.linux import at, open_beneath
 from node.storage.device_volumes import DEVICE_FILE, map_device, mount_device
 from node.storage.memory_volumes import is_in_memory, make_in_memory
+from node.storage.mount_options import save_restrictions
 from node.storage.mount_points import RAW_DEVICES, is_mount_point
 from node.storage.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
 from node.storage.persistent_volumes import give_to_group
@@ -256,6 +257,7 @@ class PodVolumes:
             gid = gid if is_writable else None
         else:
             place = await in_own_thread(lambda: _place_of(self._layout, found))
+            save_restrictions(link, found.restrictions)
         if gid is not None and not found.is_host_path and not read_only:
             always = pod.spec.securityContext.fsGroupChangePolicy == "Always"
             await asyncio.to_thread(give_to_group, place, gid, always=always)
@@ -331,7 +333,7 @@ def _read_env_file(volume: Path, path: str, where: str) -> bytes:
 async def _projected(
     pod: Pod, source_id: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
 ) -> dict[str, _File]:
-    credential = partial(_credential, pod, is_strict=facts.is_strict)
+    credential = partial(_credential, pod)
     if source.HasField("serviceAccountToken"):
         token = await objects.token(pod, source.serviceAccountToken)
         if token is None:
@@ -492,17 +494,16 @@ def _check_mode(container: Container, name: str, *, is_block: bool) -> None:
         raise VolumeError(f"volume {name} has volumeMode Filesystem, but is specified in volumeDevices")
 
 
-def _credential(pod: Pod, data: bytes, mode: int, *, is_strict: bool) -> _File:
+def _credential(pod: Pod, data: bytes, mode: int) -> _File:
     """Return the file of a token or certificate. If all containers name the same user, or the pod has ``fsGroup``,
-    only that user and that group can read the file. Root may switch to another user and lose that group, so a pod that
-    may start as root is restricted only with ``is_strict``."""
+    only that user and that group can read the file."""
     of_pod = pod.spec.securityContext
     # Whoever adds an ephemeral container must not change who can read the files of the running containers.
     contexts = (one.securityContext for one in (*pod.spec.initContainers, *pod.spec.containers))
     default = of_pod.runAsUser if of_pod.HasField("runAsUser") else None
     users = {own.runAsUser if own.HasField("runAsUser") else default for own in contexts}
     owner = users.pop() if len(users) == 1 and os.geteuid() == 0 else None
-    is_private = bool(owner) or (is_strict and (owner == 0 or _group_of(pod) is not None))
+    is_private = owner is not None or _group_of(pod) is not None
     return _File(data, 0o600 if is_private else mode, owner)
 
 

@@ -47,17 +47,6 @@ def test_replicas_and_agents_are_started_with_their_flags_and_no_foreign_environ
     assert "shh" not in replica + node
 
 
-@pytest.mark.parametrize("case", ["new", "earlier cluster", "earlier agent"])
-def test_only_current_agents_of_a_new_cluster_are_strict(cluster: LocalCluster, tmp_path: Path, case: str) -> None:
-    if case == "earlier cluster":
-        (cluster.root / "strict-pods").unlink()
-    elif case == "earlier agent":
-        cluster.sources["node-1"] = tmp_path / "old"
-    cluster.start("node-1")
-    wait_until(lambda: "token=" in cluster.processes.log_tail("node-1"))
-    assert ("--strict-pods" in cluster.processes.log_tail("node-1")) == (case == "new")
-
-
 def test_containers_go_that_containerd_removes_only_after_a_new_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
