@@ -45,7 +45,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -381,6 +381,10 @@ clients: setup-dev ## Run the test suites of etcd's Python clients on Quarterdec
 api-diff: setup-dev ## Compare answers with kube-apiserver's; about 15 minutes (Go); takes SEED
 ## RECORD=1                only renew the recorded answers with which CI compares
 	@$(BIN)/python -m tests.api_diff $(if $(RECORD),--record,--cases 16000 --seed $(or $(SEED),1) --report docs/reference/api-agreement.md)
+
+rights-diff: setup-dev ## Compare what each caller and default role may do with kube-apiserver; 2 minutes (Go)
+## RECORD=1                also renew the list of allowed requests with which CI compares
+	@$(BIN)/python -m tests.rights_diff $(if $(RECORD),--record)
 
 controller-diff: setup-dev ## Compare controllers and scheduler with Kubernetes', then under faults (Go)
 ## HISTORIES=0-500         the seeds; a hundred take about a minute

@@ -402,6 +402,7 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
     "e2e-kills": _rotating(_make, "e2e", "FAULTS=kills"),
     "e2e-restarts": _rotating(_make, "e2e", "FAULTS=restarts"),
     "api-diff": _rotating(_without_tracebacks()(_make), "api-diff"),
+    "rights-diff": _rotating(_make, "rights-diff"),
     "controller-diff": _rotating(_make, "controller-diff"),
     "kubelet-diff": _rotating(_kubelet_diff, "", is_seeded=True),
     "agent-restarts": _rotating(_kubelet_diff, "restarts", is_seeded=True),
