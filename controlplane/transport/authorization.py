@@ -52,13 +52,8 @@ _NODE: Final = (
 _KUBELET: Final = tuple(
     _RESOURCES + method for method in ("Get", "List", "Watch", "Create", "Update", "UpdateStatus", "Patch", "Delete")
 )
-#: Methods of the etcd API that neither read nor change stored data.
-_TELL_NOTHING: Final = (
-    "/etcdserverpb.Cluster/MemberList",
-    "/etcdserverpb.Maintenance/Status",
-    "/etcdserverpb.Auth/AuthStatus",
-    "/etcdserverpb.Auth/Authenticate",
-)
+#: Methods of the etcd API that must answer without a quorum.
+_LOCAL: Final = ("/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Status")
 #: Internal methods that only administrators may call, but not other users.
 _NOT_USER: Final = (
     "/quarterdeck.v1.Nodes/",
@@ -149,7 +144,7 @@ class AuthorizationInterceptor(WrappingInterceptor):
         authorize_call = self._authorize_etcd if is_of_etcd else _authorize
 
         async def unary(request: Any, context: Any) -> Any:
-            await authorize_call(context, method, getattr(request, "serializable", False))
+            await authorize_call(context, method, getattr(request, "serializable", method in _LOCAL))
             answer = await inner(request, context)
             return await self._visible_status(answer, caller_of(context)) if method == _STATUS else answer
 
@@ -230,4 +225,4 @@ def _shows_token(context: Any) -> bool:
 
 
 def _is_of_etcd(method: str) -> bool:
-    return method.startswith(("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")) and method not in _TELL_NOTHING
+    return method.startswith(("/etcdserverpb.", "/v3lockpb.", "/v3electionpb."))

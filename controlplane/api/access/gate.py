@@ -199,7 +199,8 @@ class Access:
         credentials gets Forbidden, unless a role allows the path to everybody."""
         if request.identity is None and self.certificates and _HEADERS.isdisjoint(dict(request.headers)):
             if not await self._is_public(request.operation):
-                raise forbidden(_ANONYMOUS.user, request.operation)
+                top, _, rest = request.operation.url.strip("/").partition("/")  # name the path as a role would
+                raise forbidden(_ANONYMOUS.user, request.operation._replace(url=f"/{top}/*" if rest else f"/{top}"))
         else:
             await self.check(request, (request.operation,), local=True)
 
@@ -343,6 +344,8 @@ class Access:
                 binding would grant permissions that the caller does not have.
         """
         caller = request.caller
+        if old is None and kind.qualified == "pods" and (node := node_of(caller.user)):
+            await self._check_owner(node, new)
         if not caller.limited:
             return
         if old is None and request.operation.verb != "create":
@@ -354,6 +357,12 @@ class Access:
             await self._permissions.refresh(anew=True)
             if (error := self._escalation(caller.user, kind, new)) is not None:
                 raise error
+
+    async def _check_owner(self, node: str, mirror: Any) -> None:
+        """Raise ApiError unless the owner of a node's mirror pod has the uid of the present Node."""
+        uid = (await self._store.require(self._kinds.of_resource("nodes"), "", node)).message().metadata.uid
+        if any(owner.uid != uid for owner in mirror.metadata.ownerReferences):
+            raise _refused("pods", mirror.metadata.name, f'the owner must have the uid of node "{node}", {uid}')
 
     def restrict_node(self, request: Request, kind: Kind, new: Any, old: Any) -> None:
         """Raise ApiError (Forbidden) if a node's write exceeds its node, whatever its roles. See :meth:`admit`."""

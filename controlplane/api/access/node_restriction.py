@@ -13,10 +13,12 @@ from typing import Any, Final
 
 from controlplane.api.access.node_access import why_no_mirror
 from controlplane.api.kind import Kind
+from controlplane.base.identity import NODE_PREFIX
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
 from controlplane.kube.objects import AGENT_HTTP_PORT, MIRROR_ANNOTATION
+from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, PersistentVolumeClaim, Pod, PodStatus
 
 __all__ = ["device_claims", "may_annotate", "may_label", "why_restricted"]
@@ -31,6 +33,7 @@ _LABELS: Final = frozenset(
 )  # fmt: skip
 _OPEN_DOMAINS: Final = (".kubelet.kubernetes.io", ".node.kubernetes.io")
 _RESERVED_DOMAINS: Final = (".kubernetes.io", ".k8s.io")
+_KUBELET_SIGNERS: Final = ("kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving")
 _OUR_PREFIX: Final = "quarterdeck.dev/"
 #: With these annotations, agents attract the traffic of pods and Ingresses. Our others belong to controllers.
 _OF_AGENTS: Final = frozenset(
@@ -74,9 +77,24 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
             return f'node "{node}" can write only the {kind.kind} with its own name'
         case "nodes":
             return _why_not_node(node, new, old)
+        case "certificatesigningrequests.certificates.k8s.io" if old is None:
+            return _why_not_signing_request(node, new)
         case "persistentvolumeclaims" if old is None or _without_size(new) != _without_size(old):
             return f'node "{node}" can update only the capacity, the conditions and the allocated resources of a claim'
     return ""
+
+
+def _why_not_signing_request(node: str, new: CertificateSigningRequest) -> str:
+    """An approver who overlooks the subject would give the node the identity of another one."""
+    from controlplane.base.pki import SigningRequest  # a slow import, which a starting replica defers
+
+    if new.spec.signerName not in _KUBELET_SIGNERS:
+        return ""
+    try:
+        subject = SigningRequest.read(new.spec.request).identity.common_name
+    except ValueError as error:
+        return str(error)
+    return "" if subject == NODE_PREFIX + node else f"can only create a node CSR with CN={NODE_PREFIX}{node}"
 
 
 def _without_size(claim: PersistentVolumeClaim) -> dict[str, Any]:

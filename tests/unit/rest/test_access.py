@@ -181,7 +181,8 @@ async def test_discovery_and_schemas_need_credentials_unless_a_role_opens_them(s
     site.gate.cluster.api.access.certificates = True
     site.anonymous = True
     status, refused = await site.ask("", "GET", path)
-    assert (status, refused["message"]) == (403, f'forbidden: User "system:anonymous" cannot get path "{path}"')
+    assert status == 403
+    assert refused["message"].startswith('forbidden: User "system:anonymous" cannot get path "/')
     await site.gate.write_directly(binding("system:discovery", subject="system:anonymous"))
     site.gate.cluster.clock.advance(2)
     assert (await site.ask("", "GET", path))[0] == 200

@@ -19,6 +19,7 @@ from controlplane.kube.errors import ApiError
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes
+from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import authorize
 from tests.unit.api.access.access_support import Gate
 from tests.unit.api.support import config_map, pod
@@ -135,7 +136,8 @@ async def test_a_kubelet_changes_only_the_status_of_its_own_pods(site: KubeletSi
 
 
 async def test_a_kubelet_creates_only_mirror_pods_that_refer_to_nothing(site: KubeletSite) -> None:
-    owner = {"apiVersion": "v1", "kind": "Node", "name": "a", "uid": "1", "controller": True}
+    uid = (await site.gate.cluster.api.get(api_pb2.GetRequest(resource="nodes", name="a"))).node.metadata.uid
+    owner = {"apiVersion": "v1", "kind": "Node", "name": "a", "uid": uid, "controller": True}
     meta = {"name": "static", "annotations": {MIRROR_ANNOTATION: "1"}, "ownerReferences": [owner]}
     spec = {"nodeName": "a", "containers": [{"name": "a", "image": "a"}]}
     for refused in (

@@ -300,7 +300,12 @@ def test_a_node_may_create_only_mirror_pods() -> None:
 async def test_a_static_pod_gets_no_token_and_no_secret(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     cluster = await gate.cluster.start()
-    created = await gate.ask(node("n1"), "Create", api_pb2.CreateRequest(object=api_pb2.Object(pod=_mirror())))
+    uid = (await cluster.create(Node(metadata={"name": "n1"}))).metadata.uid
+    request = api_pb2.CreateRequest(object=api_pb2.Object(pod=_mirror()))
+    with pytest.raises(RefusedError, match="the owner must have the uid"):
+        await gate.ask(node("n1"), "Create", request)
+    request.object.pod.metadata.ownerReferences[0].uid = uid
+    created = await gate.ask(node("n1"), "Create", request)
     stored = created.message()
     assert (stored.spec.serviceAccountName, len(stored.spec.volumes)) == ("", 0)
     token = api_pb2.CreateTokenRequest(namespace="default", service_account="default", for_pod="web-n1")

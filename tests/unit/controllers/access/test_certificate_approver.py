@@ -28,6 +28,7 @@ from controlplane.controllers.access.certificate_signer import (
     CertificateSigner,
 )
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.errors import ApiError
 from controlplane.kube.users import UserInfo
 from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node
@@ -108,7 +109,10 @@ async def test_a_kubelet_gets_a_client_certificate_that_is_no_agents(prepared: P
     assert purposes(pem) == [ExtendedKeyUsageOID.CLIENT_AUTH]
 
 
-async def test_a_kubelet_gets_no_certificate_of_another_node(prepared: PreparedCluster) -> None:
+async def test_a_kubelet_gets_no_certificate_of_another_node(prepared: PreparedCluster, monkeypatch) -> None:
+    with pytest.raises(ApiError, match="can only create a node CSR with CN=system:node:a"):
+        await prepared.ask(NODE_A, "CN=system:node:b,O=system:nodes")
+    monkeypatch.setattr(prepared.cluster.api.access, "restrict_node", lambda *_: None)  # as in an earlier release
     assert await prepared.ask(NODE_A, "CN=system:node:b,O=system:nodes") == {}
 
 
