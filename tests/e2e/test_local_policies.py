@@ -103,6 +103,4 @@ def test_qd_chaos_app_plays_a_chart_that_denies_all(qd: Qd, tmp_path: Path, wher
     only = "--only=dependency" if where else "--only=kill:web"
     options = f"--images={tmp_path / 'images'}", "--url=http://shop.example/", only, *where
     done = qd.run("chaos", "app", str(tmp_path / "shop.json"), *options, timeout_s=500)
-    (tmp_path / "output").write_text(done.stdout + done.stderr)
-    assert "report.html" in done.stdout, done.stderr
-    assert "does not answer" not in done.stdout + done.stderr
+    assert "verdict: PASS" in done.stdout, done.stdout + done.stderr
