@@ -25,7 +25,7 @@ from controlplane.kube.network_policies import (
 )
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.objects import queue_key
-from controlplane.network.allowances import INGRESS, Flow
+from controlplane.network.allowances import INGRESS, NetworkFlow
 from controlplane.network.isolation import excludes_pods, isolate_pods, ranges_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, NodeSpec, Pod, PodStatus, Service, ServicePort
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
@@ -64,7 +64,9 @@ def find_blocked_ingresses(cluster: OldCluster) -> Iterator[Reliance]:
                 port=port.targetPort if port.HasField("targetPort") else IntOrString(intVal=port.port)
             )
             numbers = numbers_of_port(pod, target) if target.port.strVal else [target.port.intVal]
-            flows = (Flow(one.status.podIP, _POD_ADDRESS, number, "tcp") for number in numbers for one in senders)
+            flows = (
+                NetworkFlow(one.status.podIP, _POD_ADDRESS, number, "tcp") for number in numbers for one in senders
+            )
             if all(isolation.allows(INGRESS, flow) for flow in flows):
                 continue
             policy = next(one for one in policies if _selects(one, pod) and INGRESS in dict(directions_of(one.spec)))

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-__all__ = ["EGRESS", "INGRESS", "AddressRange", "Allowance", "Flow", "Isolation", "Ports", "merged", "number_of"]
+__all__ = ["EGRESS", "INGRESS", "AddressRange", "Allowance", "Isolation", "NetworkFlow", "Ports", "merged", "number_of"]
 
 INGRESS: Final = "Ingress"
 EGRESS: Final = "Egress"
@@ -21,7 +21,7 @@ EGRESS: Final = "Egress"
 AddressRange = tuple[int, int]
 
 
-class Flow(NamedTuple):
+class NetworkFlow(NamedTuple):
     """A new connection, or the first datagram of a stream. ``protocol`` is ``tcp``, ``udp`` or ``sctp``."""
 
     source: str
@@ -38,7 +38,7 @@ class Ports(NamedTuple):
     last: int
     target: str = ""
 
-    def match(self, flow: Flow) -> bool:
+    def match(self, flow: NetworkFlow) -> bool:
         is_in_range = self.first <= flow.port <= self.last
         return is_in_range and self.protocol == flow.protocol and self.target in ("", flow.target)
 
@@ -49,7 +49,7 @@ class Allowance(NamedTuple):
     peers: Sequence[AddressRange] | None
     ports: Sequence[Ports] | None
 
-    def allows(self, peer: str, flow: Flow) -> bool:
+    def allows(self, peer: str, flow: NetworkFlow) -> bool:
         if self.peers is not None:
             number = number_of(peer)
             before = bisect(self.peers, number, key=lambda one: one[0])
@@ -70,7 +70,7 @@ class Isolation:
     policies: dict[str, list[Allowance]] = field(default_factory=dict)
     pods: dict[str, dict[str, list[str]]] = field(default_factory=lambda: {INGRESS: {}, EGRESS: {}})
 
-    def allows(self, direction: str, flow: Flow) -> bool:
+    def allows(self, direction: str, flow: NetworkFlow) -> bool:
         """Return whether a flow may leave its source (EGRESS), or enter its target (INGRESS). A pod can always connect
         to itself, also through a Service."""
         pod, peer = (flow.target, flow.source) if direction == INGRESS else (flow.source, flow.target)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from controlplane.network.allowances import EGRESS, INGRESS, AddressRange, Flow, Isolation, number_of
+from controlplane.network.allowances import EGRESS, INGRESS, AddressRange, Isolation, NetworkFlow, number_of
 
 __all__ = [
     "AGENT_SOURCE", "FOLDER_VARIABLE", "NO_POLICIES", "NodePolicies", "PolicyGate", "bind_source", "frontend_key",
@@ -62,7 +62,7 @@ class NodePolicies:
     is_unreadable: bool = False
     rewrites_sources: bool = False
 
-    def allows(self, flow: Flow) -> bool:
+    def allows(self, flow: NetworkFlow) -> bool:
         if self.is_unreadable:
             return False
         may_leave = self.isolation.allows(EGRESS, flow) or any(_has(one, flow.target) for one in self.node_targets)
@@ -100,19 +100,19 @@ class PolicyGate:
         folder = os.environ.get(FOLDER_VARIABLE)
         return cls(Path(folder) if folder else None, node)
 
-    def allows(self, flow: Flow) -> bool:
+    def allows(self, flow: NetworkFlow) -> bool:
         """Return whether a flow may reach its target, which is no address of a Service."""
         return _allows(self._nodes(), flow)
 
     def allowed(self, client: str, endpoints: Iterable[tuple[str, int]], protocol: str) -> Iterator[tuple[str, int]]:
         """Yield the endpoints that a client may reach."""
-        return (one for one in endpoints if self.allows(Flow(client, *one, protocol)))
+        return (one for one in endpoints if self.allows(NetworkFlow(client, *one, protocol)))
 
-    def allows_egress(self, flow: Flow) -> bool:
+    def allows_egress(self, flow: NetworkFlow) -> bool:
         """Return whether the policies of a flow's source allow it, even if it leads to the source's own node."""
         return all(node.isolation.allows(EGRESS, flow) for node in self._nodes())
 
-    def lets_out(self, flow: Flow) -> bool:
+    def lets_out(self, flow: NetworkFlow) -> bool:
         """Return whether a pod's flow may begin. A Service needs one allowed endpoint, which the proxy chooses."""
         nodes = self._nodes()
         key = frontend_key(flow.target, flow.port, flow.protocol)
@@ -198,7 +198,7 @@ def is_local(ip: str) -> bool:
     return struct.unpack_from("=4xH17xB", answer) == (_NEWROUTE, _LOCAL)
 
 
-def _allows(nodes: Sequence[NodePolicies], flow: Flow) -> bool:
+def _allows(nodes: Sequence[NodePolicies], flow: NetworkFlow) -> bool:
     return flow.source == AGENT_SOURCE or all(node.allows(flow) for node in nodes)
 
 

@@ -20,7 +20,7 @@ from multidict import CIMultiDict, MultiMapping
 
 from controlplane.base.http_forwarding import READ_BYTES, options_of
 from controlplane.base.low_ports import on_host
-from controlplane.network.allowances import Flow
+from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy.balancer import Endpoint
 
@@ -85,7 +85,7 @@ class BackendConnection:
     async def connect(self, gate: PolicyGate) -> None:
         """Connect as the Ingress that NetworkPolicies know."""
         source = gate.ingress_source()
-        if not gate.allows(Flow(source, *self.endpoint, "tcp")):
+        if not gate.allows(NetworkFlow(source, *self.endpoint, "tcp")):
             raise PermissionError(errno.EACCES, "the pod's NetworkPolicies do not allow the Ingress")
         gate.choose_source(self._socket, source, self.endpoint[0])
         await asyncio.get_running_loop().sock_connect(self._socket, on_host(*self.endpoint))

@@ -31,7 +31,7 @@ from controlplane.base.slow_readers import wait_until_sent
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
-from controlplane.network.allowances import Flow
+from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -265,10 +265,10 @@ class IngressServer:
             self._events.event(ingress, "Warning", reason, message)
 
 
-def _flow_of(request: web.BaseRequest) -> Flow:
+def _flow_of(request: web.BaseRequest) -> NetworkFlow:
     """Return a request as NetworkPolicies see it. The kernel lets every pod connect to the Ingress of its own node."""
     own_ip, _ = request.get_extra_info("sockname", ("0.0.0.0", 0))
-    return Flow(request.remote or "", own_ip, HTTPS_PORT if request.secure else HTTP_PORT, "tcp")
+    return NetworkFlow(request.remote or "", own_ip, HTTPS_PORT if request.secure else HTTP_PORT, "tcp")
 
 
 async def _answer_whole(server: IngressServer, request: web.BaseRequest) -> web.StreamResponse:

@@ -57,7 +57,7 @@ from typing import Any
 if __name__ == "__main__":  # isolated mode has only the standard library in its path
     sys.path.append(str(Path(__file__).parents[2]))
 
-from controlplane.network.allowances import Flow
+from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate, bind_source, is_local
 
 _NEWNET, _NEWUSER = 0x40000000, 0x10000000
@@ -492,7 +492,7 @@ class _FromPod:
     def _may_begin(self, ends: bytes, protocol: str) -> bool:
         """Judge a flow by the pod's own address, whatever source its packet names."""
         target = socket.inet_ntoa(ends[4:8])
-        flow = Flow(self._address, target, int.from_bytes(ends[10:12], "big"), protocol)
+        flow = NetworkFlow(self._address, target, int.from_bytes(ends[10:12], "big"), protocol)
         return (self.is_checking and target == _CHECK_ADDRESS) or self._gate.lets_out(flow)
 
     def _to_host(self, kind: int, ends: bytes) -> tuple[socket.socket, _Address]:
@@ -664,7 +664,7 @@ class _ToPod:
     def _admits(self, client: str, port: int, protocol: str) -> bool:
         # Outside 127.0.0.0/8, the kernel gives the host's programs their destination as their source.
         source = "127.0.0.1" if client == self._address else client
-        return self._gate.allows(Flow(source, self._address, port, protocol))
+        return self._gate.allows(NetworkFlow(source, self._address, port, protocol))
 
     async def _connect(self, sock: socket.socket, port: int, client: str) -> None:
         if not self._admits(client, port, "tcp"):

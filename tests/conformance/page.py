@@ -27,6 +27,7 @@ make e2e TESTS=other                   # the other tests that need no cloud
 make e2e FAULTS=kills                  # while leaders die
 make e2e FAULTS=restarts               # while all replicas restart in turn
 make e2e RUNTIME=kubelet FOCUS=…       # with kubelets instead of agents, to see whose fault a failure is
+make e2e RUNTIME=plain-user FOCUS=…    # on a local cluster without root, such as with TESTS=other FOCUS=Netpol
 ```
 
 The first run builds the suite from its Go module into `.venv/bench`, which takes half an hour on two cores. Each run

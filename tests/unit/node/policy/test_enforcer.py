@@ -11,7 +11,7 @@ import pytest
 from controlplane.base.clock import run_until_first
 from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.network_policies import NETWORK_POLICIES
-from controlplane.network.allowances import Flow
+from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.views.node_view import NodeView
@@ -139,7 +139,11 @@ async def test_without_a_replica_pods_wait_only_on_a_node_that_had_isolated_pods
 
 
 async def test_relays_keep_the_rules_of_a_stopped_agent_until_its_directory_is_deleted(rig: Rig) -> None:
-    file, gate, flow = rig.folder / "rules", PolicyGate(rig.folder / "shared"), Flow("10.0.0.9", "10.0.0.1", 80, "tcp")
+    file, gate, flow = (
+        rig.folder / "rules",
+        PolicyGate(rig.folder / "shared"),
+        NetworkFlow("10.0.0.9", "10.0.0.1", 80, "tcp"),
+    )
     mechanisms = Mechanisms("", lambda _: "", file=file, link=rig.folder / "shared" / "node.json")
     enforcer = PolicyEnforcer(rig.view, mechanisms, rig.folder, clock=rig.clock, report=print)
     await rig.client.apply(manifest("db"))

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from controlplane.local.hosts import Hosts
-from controlplane.network.allowances import Flow
+from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NodePolicies, PolicyGate
 from node.proxy import nft_rules
 from node.proxy.table import Frontend, ServicePort
@@ -161,6 +161,6 @@ def test_the_kernel_and_the_relays_give_the_same_verdicts(hosts: Hosts, tmp_path
     gate = PolicyGate(tmp_path)
     publish(gate, NodePolicies(isolated_by(policies, pods, namespaces).isolation))
     for name, sources, targets in (("db", NEAR, FAR), ("web", FAR, NEAR)):
-        flows = [Flow(*one) for one in product(sources, targets, (80, 81, 8080, 8081), ("tcp", "udp"))]
+        flows = [NetworkFlow(*one) for one in product(sources, targets, (80, 81, 8080, 8081), ("tcp", "udp"))]
         verdicts = run(hosts, name, sys.executable, "-IS", "-c", KNOCK_ALL, text=json.dumps(flows)).split()
         assert dict(zip(flows, verdicts, strict=True)) == {flow: str(gate.allows(flow)) for flow in flows}

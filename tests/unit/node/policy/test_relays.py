@@ -16,7 +16,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import aio as health
 
 from controlplane.base.clock import SystemClock
-from controlplane.network.allowances import Flow
+from controlplane.network.allowances import NetworkFlow
 from controlplane.network.isolation import range_of
 from controlplane.network.policy_gate import AGENT_SOURCE, NodePolicies, PolicyGate, frontend_key, is_local
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
@@ -111,7 +111,7 @@ def test_a_pod_may_connect_to_a_service_if_it_may_reach_one_of_its_endpoints(gat
     endpoints = {1: [(DB, 8080)], 2: [(DB, 8080), (CACHE, 8080)], 3: [(CACHE, 9)]}
     node = replace(NODE, frontends={frontend_key(VIP, port, "TCP"): some for port, some in endpoints.items()})
     enforce(gate, "web", node, policyTypes=["Egress"], egress=[{"to": [app("cache")], "ports": [{"port": "http"}]}])
-    assert [port for port in (1, 2, 3, 4) if gate.lets_out(Flow(WEB, VIP, port, "tcp"))] == [2]
+    assert [port for port in (1, 2, 3, 4) if gate.lets_out(NetworkFlow(WEB, VIP, port, "tcp"))] == [2]
 
 
 async def test_the_ingress_is_no_exception_on_the_node_of_a_pod(gate: PolicyGate, port: int) -> None:
@@ -138,7 +138,7 @@ async def test_all_kinds_of_probes_come_from_the_agent(gate: PolicyGate) -> None
             super().connect((CACHE, grpc_port))
 
     class Witness(PolicyGate):
-        def allows(self, flow: Flow) -> bool:
+        def allows(self, flow: NetworkFlow) -> bool:
             clients.append(flow.source)
             return gate.allows(flow)
 
@@ -160,9 +160,9 @@ async def test_all_kinds_of_probes_come_from_the_agent(gate: PolicyGate) -> None
 
 def test_a_damaged_file_allows_nothing_until_it_is_replaced(gate: PolicyGate, tmp_path: Path) -> None:
     (tmp_path / "node.json").write_text("{")
-    assert not gate.allows(Flow(WEB, DB, 80, "tcp"))
+    assert not gate.allows(NetworkFlow(WEB, DB, 80, "tcp"))
     publish(gate, NODE)
-    assert gate.allows(Flow(WEB, DB, 80, "tcp"))
+    assert gate.allows(NetworkFlow(WEB, DB, 80, "tcp"))
 
 
 def test_only_addresses_of_this_host_are_local() -> None:
