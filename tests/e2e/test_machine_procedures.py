@@ -121,9 +121,8 @@ def test_one_of_three_machines_rebuilds_the_cluster_and_two_new_machines_join(ma
             printed = run(machines, name, line)
     assert any(data_of(machines, "m1").rglob("before-recovery-*"))
 
-    command = next(line for line in printed.splitlines() if "--token" in line and not line.endswith("--node"))
-    for name in ("m4", "m5"):
-        join_replica(machines, name, command.strip())
+    join_replica(machines, "m4", printed.strip())
+    join_replica(machines, "m5", run(machines, "m1", line).strip())  # the page's last line, once for each machine
     wait_ready(machines, "m4", {"m1", "m4", "m5"})
     run(machines, "m1", "qd rollout status deployment/client --timeout 120s")
     wait_client_served(machines, "m1")
