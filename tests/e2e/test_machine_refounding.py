@@ -53,6 +53,7 @@ def test_the_advice_after_the_loss_of_all_replicas_keeps_every_pod(tmp_path):
             machines.qd("m1", "apply", "-f", "pod.yaml")
         wait_until(lambda: len(runs(machines)) == 2, PATIENCE_S)
         before = runs(machines)
+        wait_until(lambda: machines.hosts.address("m2") in (tmp_path / "m1/machine.json").read_text(), PATIENCE_S)
 
         machines.stop("m1", signal.SIGTERM)
         shutil.rmtree(tmp_path / "m1/replica")
