@@ -132,8 +132,11 @@ async def remove(client: KubeClient, owner: str, *, wait: bool = True) -> None:
         FaultError: the namespace still exists after three minutes.
     """
     query = {"labelSelector": f"{OWNER_LABEL}={owner}"}
-    for path in (f"{_RBAC}/clusterrolebindings", "/api/v1/nodes", "/api/v1/namespaces"):
+    for path in (f"{_RBAC}/clusterrolebindings", "/api/v1/nodes"):
         await client.request("DELETE", path, query=query)
+    for namespace in (await client.get("/api/v1/namespaces", **query))["items"]:  # they have no deletecollection
+        if "deletionTimestamp" not in namespace["metadata"]:
+            await client.request("DELETE", f"/api/v1/namespaces/{namespace['metadata']['name']}")
     try:
         async with asyncio.timeout(_REMOVED_S):
             while wait and (await client.get("/api/v1/namespaces", **query))["items"]:
