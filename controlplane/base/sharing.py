@@ -11,10 +11,10 @@ from typing import Final
 
 from controlplane.base.atomic_files import replace_file
 
-__all__ = ["METRICS_READER", "OWNER_ONLY_LABEL", "Sharing"]
+__all__ = ["OWNERS_PROGRAMS", "OWNER_ONLY_LABEL", "Sharing"]
 
-#: The user whose certificate ``qd prometheus`` makes. It can only read metrics.
-METRICS_READER: Final = "quarterdeck-prometheus"
+#: The users that ``qd prometheus`` and ``qd chaos`` make for themselves.
+OWNERS_PROGRAMS: Final = frozenset({"quarterdeck-prometheus", "chaos-noisy"})
 #: The label of a service account whose tokens the owner does not hand out, such as those of ``qd chaos``.
 OWNER_ONLY_LABEL: Final = "quarterdeck.dev/owner-only"
 
@@ -38,4 +38,4 @@ class Sharing:
 
     def certified_users(self) -> list[str]:
         """Return the other users whose certificates are in the folder."""
-        return sorted(path.stem for path in self._certificates.glob("*.crt") if path.stem != METRICS_READER)
+        return sorted(path.stem for path in self._certificates.glob("*.crt") if path.stem not in OWNERS_PROGRAMS)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from controlplane.api.admission.newcomers import GRANTING, access_given_by
 from controlplane.api.admission.pod_security import ENFORCE_LABEL, refused_by_default
-from controlplane.base.sharing import METRICS_READER
+from controlplane.base.sharing import OWNERS_PROGRAMS
 from controlplane.holes import grants
 from controlplane.holes.old_cluster import OldCluster, PodSource
 from controlplane.holes.reliance import Reliance
@@ -44,7 +44,7 @@ def _reliance(source: PodSource, namespaces: dict[str, Namespace]) -> Reliance |
 
 
 def _is_shared(cluster: OldCluster) -> bool:
-    has_users = any(user.name != METRICS_READER for user in cluster.users)
+    has_users = any(user.name not in OWNERS_PROGRAMS for user in cluster.users)
     return (
         cluster.is_shared
         or has_users

@@ -14,15 +14,16 @@ from typing import Any, Final
 
 from controlplane.api.access.gate import Access
 from controlplane.api.access.node_authorizer import node_of
+from controlplane.api.access.tokens import unauthorized
 from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.rules.rbac import parse_binding
 from controlplane.api.stored.listing import list_page
-from controlplane.api.stored.objects import ObjectStore
+from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, MEMBERS
-from controlplane.base.sharing import OWNER_ONLY_LABEL, Sharing
+from controlplane.base.sharing import OWNER_ONLY_LABEL, OWNERS_PROGRAMS, Sharing
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import UserInfo, service_account
@@ -54,7 +55,8 @@ def access_given_by(kind: Kind, obj: Any) -> str:
         is_for_user = obj.spec.signerName == "kubernetes.io/kube-apiserver-client"
         return f"the CertificateSigningRequest {meta.name} is approved" if is_approved and is_for_user else ""
     for subject_kind, name in parse_binding(meta.namespace, meta.name, fields_of(obj)).subjects:
-        if not name.startswith(_BUILT_IN) and (subject_kind, name) != ("User", _OWNER):
+        is_owners = subject_kind == "User" and name in (_OWNER, *OWNERS_PROGRAMS)
+        if not is_owners and not name.startswith(_BUILT_IN):
             return f"the {kind.kind} {meta.name} names the {subject_kind.lower()} {name}"
     return ""
 
@@ -94,23 +96,27 @@ class Newcomers:
 
     async def notice_token(self, request: Request, namespace: str, account: str) -> None:
         """Notice a request for a token. Nodes ask for the tokens of their pods."""
-        if self._sharing is None or node_of(request.caller.user) or await self._is_owners(namespace, account):
+        if self._sharing is None or node_of(request.caller.user):
             return
-        self._record(f"a token of the service account {namespace}/{account} was handed out", request)
+        if not _is_owners(await self._store.require(_ACCOUNTS, namespace, account)):
+            self._record(f"a token of the service account {namespace}/{account} was handed out", request)
 
     async def notice_caller(self, request: Request) -> None:
         """Notice the credentials of a request, before it is checked."""
         if self._sharing is None or not request.caller.record:  # the control plane's own calls have no record
             return
         user = (await self._access.authenticated(request)).user
-        if not _is_part_of_cluster(user) and not await self._is_owners(*service_account(user.name)):
-            self._record(f"{user.name} has used the cluster")
-
-    async def _is_owners(self, namespace: str, account: str) -> bool:
-        stored = await self._store.get(_ACCOUNTS, namespace, account, serializable=True) if account else None
-        if stored is None and account:  # this replica may lag
-            stored = await self._store.get(_ACCOUNTS, namespace, account)
-        return stored is not None and stored.message().metadata.labels.get(OWNER_ONLY_LABEL) == "true"
+        if _is_part_of_cluster(user):
+            return
+        namespace, name = service_account(user.name)
+        if name and user.uid:  # a token
+            account = await self._store.get(_ACCOUNTS, namespace, name, serializable=True)
+            account = account or await self._store.get(_ACCOUNTS, namespace, name)  # this replica may lag
+            if account is None:  # the token was accepted from a cache
+                raise unauthorized()
+            if _is_owners(account):
+                return
+        self._record(f"{user.name} has used the cluster")
 
     def _record(self, reason: str, request: Request | None = None) -> None:
         """Record a reason, unless it is empty, and warn the client of ``request``."""
@@ -127,6 +133,10 @@ class Newcomers:
             _log.info("event=cluster_shared reason=%r", reason)
         if is_news and request is not None:
             request.warnings.warn([f"this local cluster is now shared, because {reason}: {_CONSEQUENCE}"])
+
+
+def _is_owners(account: Stored) -> bool:
+    return bool(account.message().metadata.labels.get(OWNER_ONLY_LABEL) == "true")
 
 
 def _is_part_of_cluster(user: UserInfo) -> bool:

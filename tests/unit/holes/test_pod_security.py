@@ -10,7 +10,6 @@ import pytest
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.base.identity import user
-from controlplane.base.sharing import METRICS_READER
 from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.pod_security import find_pods_refused_by_default
 from controlplane.kube.objects import MIRROR_ANNOTATION
@@ -79,6 +78,6 @@ def test_pods_for_which_nothing_changes_are_not_listed(manifest: Json):
 def test_a_local_cluster_is_reviewed_only_if_somebody_else_has_access():
     subjects = [{"kind": "User", "name": "alice"}]
     binding = obj("rbac.authorization.k8s.io/v1", "RoleBinding", "b", {"namespace": "shop"}, subjects=subjects)
-    assert found(pod(), is_local=True, users=[user(METRICS_READER)]) == []
+    assert found(pod(), is_local=True, users=[user("quarterdeck-prometheus")]) == []
     assert found(pod(), is_local=True, users=[user("alice")]) == [("pod shop/p", GRANT)]
     assert found(pod(), binding, is_local=True) == [("pod shop/p", GRANT)]

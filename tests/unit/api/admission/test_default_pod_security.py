@@ -9,13 +9,15 @@ from typing import Any
 
 import pytest
 
+from chaos.faults import floods
 from controlplane.api import service
 from controlplane.api.codec import decode
 from controlplane.api.server import ApiServer
 from controlplane.base import sharing
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import ADMINS, Identity, node, user
-from controlplane.base.sharing import METRICS_READER, OWNER_ONLY_LABEL
+from controlplane.base.sharing import OWNER_ONLY_LABEL
+from controlplane.cli import prometheus
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.handlers import HandlerTable
@@ -244,7 +246,9 @@ async def token_of(replica: Replica, account: str = "default") -> str:
 
 async def test_the_work_of_the_owner_and_of_the_owners_pods_keeps_a_local_cluster_open(local: Replica, tmp_path: Path):
     (tmp_path / "pki/users").mkdir(parents=True)
-    (tmp_path / f"pki/users/{METRICS_READER}.crt").touch()
+    for program in (prometheus._READER, floods._ETCD_USER):
+        (tmp_path / f"pki/users/{program.name}.crt").touch()
+        await local.apply(binding("view", subject=program.name))
     await local.apply(binding("edit", subject=ACCOUNT) | {"metadata": {"name": "operator"}})
     await local.apply(binding("view"), dry_run=True)
     await local.apply(pod({**HOST, "nodeName": "n1"}))
@@ -327,7 +331,11 @@ async def test_the_first_pod_of_a_certificate_from_elsewhere_is_refused(local: R
 async def test_a_token_that_stays_with_the_owner_does_not_share_the_cluster(local: Replica):
     await local.apply(manifest("ServiceAccount", "load", {"labels": {OWNER_ONLY_LABEL: "true"}}))
     await local.apply(binding("edit", subject="system:serviceaccount:default:load") | {"metadata": {"name": "load"}})
-    await local.apply(pod(), None, authorization=f"Bearer {await token_of(local, 'load')}")
+    token = f"Bearer {await token_of(local, 'load')}"
+    await local.apply(pod(), None, authorization=token)
+    await local.cluster.delete("serviceaccounts", "load")
+    with pytest.raises(RefusedError, match="UNAUTHENTICATED"):
+        await local.apply(pod(PLAIN, name="late"), None, authorization=token)
     assert await local.accepts_host_pods()
 
 
