@@ -27,7 +27,7 @@ from node.images.names import repository_of
 from node.layout import read_json, write_json
 from node.rules.restart import ephemeral_containers
 
-__all__ = ["OF_NODE", "PUBLIC", "ImagePermissions", "ImageUser", "fingerprints", "proof_of"]
+__all__ = ["OF_NODE", "PUBLIC", "ImagePermissions", "ImageRequester", "fingerprints", "proof_of"]
 
 #: The marks of an image, apart from fingerprints: it needs no credentials, or those of the node.
 PUBLIC: Final = "public"
@@ -41,7 +41,7 @@ _PODS_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class ImageUser:
+class ImageRequester:
     """A pod that wants an image of ``repository``, with its credentials for that repository."""
 
     repository: str
@@ -91,7 +91,7 @@ class ImagePermissions:
     def is_for_all_pods(self, image: str) -> bool:
         return not {PUBLIC, OF_NODE}.isdisjoint(self._marks.get(image, ()))
 
-    async def allows(self, image: str, user: ImageUser) -> bool:
+    async def allows(self, image: str, user: ImageRequester) -> bool:
         """Return whether a pod may use an image without asking the registry."""
         if self.is_for_all_pods(image) or (user.uid, image) in self._given:
             return True
@@ -100,7 +100,7 @@ class ImagePermissions:
         own = await fingerprints(user.repository, user.credentials)
         return not set(own).isdisjoint(self._marks.get(image, ()))
 
-    def allows_without_registry(self, image: str, user: ImageUser) -> bool:
+    def allows_without_registry(self, image: str, user: ImageRequester) -> bool:
         """Return whether a pod may use an image like the pods of its namespace under an earlier release."""
         plain, with_secrets = _holders(user.namespace, has_secrets=True)
         earlier = self._earlier.get(user.repository, ())

@@ -16,7 +16,7 @@ from node.images.attempts import NotPulledError, PullAttempts, is_unanswered, ne
 from node.images.credentials import policy_of
 from node.images.names import without_tag
 from node.images.peers import Peers, split_proof
-from node.images.permissions import ImagePermissions, ImageUser
+from node.images.permissions import ImagePermissions, ImageRequester
 from node.images.pull import Puller
 from node.images.pulled import PulledImages
 from node.runtime.base import ContainerConfig, ImageError
@@ -143,7 +143,7 @@ class RegistryImages(Generic[ImageT]):
                 raise ImageError("ErrImagePull", str(error)) from error
             may_pull = False
         credentials = await self._puller.credentials(full, config.pull_credentials)
-        user = ImageUser(without_tag(full), uid, config.pod.metadata.namespace, credentials)
+        user = ImageRequester(without_tag(full), uid, config.pod.metadata.namespace, credentials)
         stored = self._pulled.image_of(full)
         is_allowed = bool(stored) and await self._permissions.allows(stored, user)
         is_tolerated = bool(stored) and self._permissions.allows_without_registry(stored, user)

@@ -13,7 +13,7 @@ from node.layout import Layout
 from node.runtime.base import ImageError
 from node.runtime.cri.client import CriClient
 from node.runtime.cri.images import Images
-from tests.integration.test_pulls_like_containerd import containerd  # noqa: F401
+from tests.integration.judging_containerd import judging_containerd
 from tests.unit.node.images.node import configuration
 from tests.unit.node.images.pull_cases import Scene
 from tests.unit.node.images.registry import FakeRegistry, serving
@@ -22,6 +22,12 @@ from tests.unit.node.images.support import Made, layer, save
 pytestmark = [pytest.mark.slow, pytest.mark.needs("containerd", "containerd")]
 
 UIDS = count()
+
+
+@pytest.fixture(scope="module")
+def containerd():
+    with judging_containerd() as judge:
+        yield judge
 
 
 async def starts(images, name, *secrets, policy="IfNotPresent", uid="", namespace="new"):
@@ -33,7 +39,7 @@ async def starts(images, name, *secrets, policy="IfNotPresent", uid="", namespac
     return True
 
 
-async def test_private_images_need_credentials_also_after_an_upgrade(containerd, tmp_path):  # noqa: F811
+async def test_private_images_need_credentials_also_after_an_upgrade(containerd, tmp_path):
     layout, client = Layout(tmp_path), CriClient(f"unix://{containerd.socket}")
     layout.prepare()
 

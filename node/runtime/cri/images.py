@@ -25,7 +25,7 @@ from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.attempts import NotPulledError, PullAttempts, is_unanswered, never_pulled, tell_present
 from node.images.credentials import credentials_for, policy_of
 from node.images.names import InvalidNameError, full_name, repository_of
-from node.images.permissions import OF_NODE, ImagePermissions, ImageUser, fingerprints
+from node.images.permissions import OF_NODE, ImagePermissions, ImageRequester, fingerprints
 from node.layout import Layout
 from node.runtime.base import ImageError, Tell
 from node.runtime.cri.client import CriClient, CriError
@@ -124,7 +124,7 @@ class Images:
         there = await self._status(image)
         if there is None and policy == "Never":
             raise ImageError("ErrImageNeverPull", f'Container image "{image}" is not present with pull policy of Never')
-        user = ImageUser(repository_of(image), uid, sandbox.metadata.namespace, credentials_for(image, secrets))
+        user = ImageRequester(repository_of(image), uid, sandbox.metadata.namespace, credentials_for(image, secrets))
         if there is not None and policy != "Always" and await self._may_use(there, user, can_ask=policy != "Never"):
             tell_present(image, tell)
         elif policy == "Never":
@@ -143,7 +143,7 @@ class Images:
         self._used_s[there.id] = self._clock.monotonic()
         return there
 
-    async def _may_use(self, image: cri.Image, user: ImageUser, *, can_ask: bool) -> bool:
+    async def _may_use(self, image: cri.Image, user: ImageRequester, *, can_ask: bool) -> bool:
         """Return whether a pod gets a stored image without a pull. ``can_ask``: a registry may still answer."""
         if not self._is_guarded(image) or await self._permissions.allows(image.id, user):
             return True
@@ -162,7 +162,7 @@ class Images:
             raise ImageError(reason, f'Failed to inspect image "{image}": {error}') from error
         return answer.image if answer.HasField("image") else None
 
-    async def _pull(self, name: str, user: ImageUser, sandbox: cri.PodSandboxConfig) -> int:
+    async def _pull(self, name: str, user: ImageRequester, sandbox: cri.PodSandboxConfig) -> int:
         """Pull an image, note who may use it, and return its size. Raises NotPulledError."""
         try:
             if user.credentials:  # before the pull, after which the agent may be killed
