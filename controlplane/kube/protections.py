@@ -32,9 +32,9 @@ __all__ = [
     "APP_ARMOR_PREFIX",
     "SECCOMP_OF_POD",
     "SECCOMP_PREFIX",
-    "Demand",
     "FieldPath",
     "Protection",
+    "ProtectionDemand",
     "app_armor_profile",
     "declared",
     "demands_of",
@@ -98,7 +98,7 @@ _OF_OLD_AGENTS: Final = frozenset(
 )  # fmt: skip
 
 
-class Demand(NamedTuple):
+class ProtectionDemand(NamedTuple):
     """A field or annotation of a pod that asks for a protection. ``is_default``: the pod asks by not setting the
     field, such as ``hostPID``."""
 
@@ -141,26 +141,26 @@ def lacked_by(node: Node) -> list[Protection]:
 
 
 def refusal_on(node: Node, annotations: Mapping[str, str], spec: PodSpec) -> str:
-    """Return the :attr:`Demand.refusal` for a pod that the agent of a node would refuse, or an empty string."""
+    """Return the ``refusal`` of a demand that the agent of a node cannot meet, or an empty string."""
     refused = unmet(demands_of(annotations, spec), lacked_by(node)) if runs_our_agent(node) else []
     return refused[0].refusal if refused else ""
 
 
-def unmet(demands: Iterable[Demand], lacking: Collection[Protection] = ()) -> list[Demand]:
+def unmet(demands: Iterable[ProtectionDemand], lacking: Collection[Protection] = ()) -> list[ProtectionDemand]:
     """Return the demands that an agent cannot meet. Without ``lacking``, these are the demands that no agent meets."""
     return [one for one in demands if one.protection in lacking or one.protection in _OF_NO_AGENT]
 
 
-def demands_of(annotations: Mapping[str, str], spec: PodSpec) -> Iterator[Demand]:
+def demands_of(annotations: Mapping[str, str], spec: PodSpec) -> Iterator[ProtectionDemand]:
     """Yield the demands of a pod or of a template."""
     has_host_image = needs_host_programs(spec)
     has_image = any(one.image != HOST_IMAGE for one in (*spec.initContainers, *spec.containers))
     if has_image and not spec.hostPID and not (has_host_image and spec.shareProcessNamespace):
-        yield Demand(Protection.OWN_PROCESSES, ("spec", "hostPID"), is_default=True)
+        yield ProtectionDemand(Protection.OWN_PROCESSES, ("spec", "hostPID"), is_default=True)
     if not spec.hostNetwork and not has_host_image:
-        yield Demand(Protection.OWN_NETWORK, ("spec", "hostNetwork"), is_default=True)
+        yield ProtectionDemand(Protection.OWN_NETWORK, ("spec", "hostNetwork"), is_default=True)
     if spec.HasField("hostUsers") and not spec.hostUsers:
-        yield Demand(Protection.IMAGE if has_host_image else Protection.OWN_USERS, ("spec", "hostUsers"))
+        yield ProtectionDemand(Protection.IMAGE if has_host_image else Protection.OWN_USERS, ("spec", "hostUsers"))
     if annotations:
         yield from _of_annotations(annotations, has_host_image=has_host_image)
     if spec.HasField("securityContext"):
@@ -174,47 +174,47 @@ def demands_of(annotations: Mapping[str, str], spec: PodSpec) -> Iterator[Demand
         yield from _of_container(spec, one.ephemeralContainerCommon, ("spec", "ephemeralContainers", index))
 
 
-def _of_annotations(annotations: Mapping[str, str], *, has_host_image: bool) -> Iterator[Demand]:
+def _of_annotations(annotations: Mapping[str, str], *, has_host_image: bool) -> Iterator[ProtectionDemand]:
     for key in sorted(annotations):
         path = ("metadata", "annotations", key)
         if key in _BANDWIDTH:
-            yield Demand(Protection.KUBELET, path)
+            yield ProtectionDemand(Protection.KUBELET, path)
         elif key.startswith(APP_ARMOR_PREFIX) and _annotated(annotations[key]).type in _CONFINING:
-            yield Demand(Protection.APP_ARMOR, path)
+            yield ProtectionDemand(Protection.APP_ARMOR, path)
         elif key.startswith((SECCOMP_OF_POD, SECCOMP_PREFIX)) and _annotated(annotations[key]).type in _CONFINING:
             yield from _of_seccomp(path, has_host_image=has_host_image)
 
 
-def _of_seccomp(path: FieldPath, *, has_host_image: bool) -> Iterator[Demand]:
-    yield Demand(Protection.SECCOMP, path)
+def _of_seccomp(path: FieldPath, *, has_host_image: bool) -> Iterator[ProtectionDemand]:
+    yield ProtectionDemand(Protection.SECCOMP, path)
     if has_host_image:
-        yield Demand(Protection.HOST_IMAGE_LIMITS, path)
+        yield ProtectionDemand(Protection.HOST_IMAGE_LIMITS, path)
 
 
 def _of_profiles(
     context: PodSecurityContext | SecurityContext, path: FieldPath, *, has_host_image: bool
-) -> Iterator[Demand]:
+) -> Iterator[ProtectionDemand]:
     if context.seccompProfile.type in _CONFINING:
         yield from _of_seccomp((*path, "seccompProfile"), has_host_image=has_host_image)
     if context.appArmorProfile.type in _CONFINING:
-        yield Demand(Protection.APP_ARMOR, (*path, "appArmorProfile"))
+        yield ProtectionDemand(Protection.APP_ARMOR, (*path, "appArmorProfile"))
     for name, usual in _USUAL_LABELS.items():
         if getattr(context.seLinuxOptions, name) not in usual:
-            yield Demand(Protection.KUBELET, (*path, "seLinuxOptions", name))
+            yield ProtectionDemand(Protection.KUBELET, (*path, "seLinuxOptions", name))
 
 
-def _of_pod_context(context: PodSecurityContext, *, has_host_image: bool) -> Iterator[Demand]:
+def _of_pod_context(context: PodSecurityContext, *, has_host_image: bool) -> Iterator[ProtectionDemand]:
     path = ("spec", "securityContext")
     yield from _of_profiles(context, path, has_host_image=has_host_image)
     if context.supplementalGroupsPolicy == "Strict":
-        yield Demand(Protection.STRICT_GROUPS, (*path, "supplementalGroupsPolicy"))
+        yield ProtectionDemand(Protection.STRICT_GROUPS, (*path, "supplementalGroupsPolicy"))
     for sysctl in context.sysctls if has_host_image else ():
         # The other sysctls belong to the IPC namespace, which such a pod has if its agent can mount.
         needed = Protection.HOST_IMAGE_NETWORK if sysctl.name.startswith("net") else Protection.MOUNTS
-        yield Demand(needed, (*path, "sysctls"))
+        yield ProtectionDemand(needed, (*path, "sysctls"))
 
 
-def _of_container(spec: PodSpec, container: _AnyContainer, path: FieldPath) -> Iterator[Demand]:
+def _of_container(spec: PodSpec, container: _AnyContainer, path: FieldPath) -> Iterator[ProtectionDemand]:
     is_host_image = container.image == HOST_IMAGE
     if container.HasField("securityContext"):
         context, inside = container.securityContext, (*path, "securityContext")
@@ -224,44 +224,44 @@ def _of_container(spec: PodSpec, container: _AnyContainer, path: FieldPath) -> I
     for index, mount in enumerate(container.volumeMounts):
         inside = (*path, "volumeMounts", index)
         if is_host_image and mount.readOnly and not mount.name.startswith(_GIVEN):
-            yield Demand(Protection.MOUNTS, (*inside, "readOnly"))
+            yield ProtectionDemand(Protection.MOUNTS, (*inside, "readOnly"))
         if mount.recursiveReadOnly == "Enabled":
             needed = Protection.KUBELET if spec.runtimeClassName else Protection.RECURSIVE_MOUNTS
-            yield Demand(needed, (*inside, "recursiveReadOnly"))
+            yield ProtectionDemand(needed, (*inside, "recursiveReadOnly"))
         if mount.bindMountOptions:
-            yield Demand(Protection.MOUNT_OPTIONS, (*inside, "bindMountOptions"))
+            yield ProtectionDemand(Protection.MOUNT_OPTIONS, (*inside, "bindMountOptions"))
     for name in ("livenessProbe", "readinessProbe", "startupProbe"):
         if getattr(container, name).handler.grpc.mode not in ("", "Plaintext"):
-            yield Demand(Protection.KUBELET, (*path, name, "grpc", "mode"))
+            yield ProtectionDemand(Protection.KUBELET, (*path, name, "grpc", "mode"))
 
 
-def _of_host_image(context: SecurityContext, path: FieldPath) -> Iterator[Demand]:
+def _of_host_image(context: SecurityContext, path: FieldPath) -> Iterator[ProtectionDemand]:
     if context.readOnlyRootFilesystem:
-        yield Demand(Protection.IMAGE, (*path, "readOnlyRootFilesystem"))
+        yield ProtectionDemand(Protection.IMAGE, (*path, "readOnlyRootFilesystem"))
     if context.capabilities.drop:
-        yield Demand(Protection.HOST_IMAGE_LIMITS, (*path, "capabilities"))
+        yield ProtectionDemand(Protection.HOST_IMAGE_LIMITS, (*path, "capabilities"))
     if context.HasField("allowPrivilegeEscalation") and not context.allowPrivilegeEscalation:
-        yield Demand(Protection.HOST_IMAGE_LIMITS, (*path, "allowPrivilegeEscalation"))
+        yield ProtectionDemand(Protection.HOST_IMAGE_LIMITS, (*path, "allowPrivilegeEscalation"))
 
 
-def _of_volume(volume: Volume, path: FieldPath) -> Iterator[Demand]:
+def _of_volume(volume: Volume, path: FieldPath) -> Iterator[ProtectionDemand]:
     source = volume.volumeSource
     if source.emptyDir.medium == "Memory":
-        yield Demand(Protection.MEMORY_VOLUMES, (*path, "emptyDir", "medium"))
+        yield ProtectionDemand(Protection.MEMORY_VOLUMES, (*path, "emptyDir", "medium"))
     if source.emptyDir.HasField("mode") and source.emptyDir.mode != 0o777:
-        yield Demand(Protection.KUBELET, (*path, "emptyDir", "mode"))
+        yield ProtectionDemand(Protection.KUBELET, (*path, "emptyDir", "mode"))
     if source.persistentVolumeClaim.readOnly:
-        yield Demand(Protection.MOUNTS, (*path, "persistentVolumeClaim", "readOnly"))
+        yield ProtectionDemand(Protection.MOUNTS, (*path, "persistentVolumeClaim", "readOnly"))
     for name in ("configMap", "downwardAPI", "projected", "secret"):
         if source.HasField(name):
             yield from _of_owners(getattr(source, name), (*path, name))
 
 
-def _of_owners(message: Message, path: FieldPath) -> Iterator[Demand]:
+def _of_owners(message: Message, path: FieldPath) -> Iterator[ProtectionDemand]:
     """Yield a demand for each owner that the files of a volume ask for."""
     for field, value in message.ListFields():
         if field.name in ("defaultUser", "user"):
-            yield Demand(Protection.KUBELET, (*path, field.name))
+            yield ProtectionDemand(Protection.KUBELET, (*path, field.name))
         elif isinstance(value, Message) and not is_inlined(field):
             yield from _of_owners(value, (*path, field.name))
         elif field.name in ("items", "sources"):

@@ -500,7 +500,9 @@ def _settings(configuration: Any) -> dict[str, Any]:
         if key.casefold() == "config" and part is not None:
             if not isinstance(part, dict):
                 raise ArchiveError(f"{key} in its configuration must be an object")
-            settings |= {usual.get(name.casefold(), name): value for name, value in part.items() if value is not None}
+            for name, value in part.items():
+                if value is not None:
+                    settings[usual.get(name.casefold()) or name] = value
     return settings
 
 

@@ -60,8 +60,8 @@ known failures:
     - health handlers should contain necessary checks
   The test changes mounts in a kubelet's own folders, and runs crictl on the node.:
     - should remount stale subpath bind mount
-  Agents ignore `hostUsers`, and say so in an Event. So Pod Security does not relax its rules for such pods.:
-    - HostUsers (metrics should report|must create the user namespace)
+  Agents that run as root give pods no user namespace, so they refuse pods that turn `hostUsers` off.:
+    - HostUsers (metrics should report|must create the user namespace|should mount all volumes|should set FSGroup)
     - should allow userns pod
   Only a pod with `spec.resources` reports pod-level resources in its status.:
     - pod-level resize with requests and limits add

@@ -14,7 +14,7 @@ from typing import ClassVar, Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from controlplane.kube.protections import Demand
+from controlplane.kube.protections import ProtectionDemand
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, PodSpec
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
 
@@ -85,7 +85,7 @@ class PendingPod(NamedTuple):
     #: The node that the rebalancer has chosen for the pod, or an empty string.
     moves_to: str = ""
     #: The protections that the pod asks for.
-    demands: tuple[Demand, ...] = ()
+    demands: tuple[ProtectionDemand, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

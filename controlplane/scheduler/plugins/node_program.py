@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from controlplane.kube.agent_support import is_old_agent, unsupported_by_old_agents, unsupported_in_pod
 from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
-from controlplane.kube.protections import Demand, Protection, lacked_by
+from controlplane.kube.protections import Protection, ProtectionDemand, lacked_by
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin, Scores
 
@@ -35,7 +35,7 @@ class _Needs(NamedTuple):
     unsupported: str
     #: The field that needs an upgraded agent.
     too_new: str
-    demands: tuple[Demand, ...]
+    demands: tuple[ProtectionDemand, ...]
     has_runtime_class: bool
 
 
