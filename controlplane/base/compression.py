@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import sys
+from typing import Final
 
 if sys.version_info >= (3, 14):
     from compression.zstd import ZstdDecompressor, ZstdError, compress, get_frame_info
 else:
     from backports.zstd import ZstdDecompressor, ZstdError, compress, get_frame_info
 
-__all__ = ["ZstdError", "compress", "content_bytes", "decompress"]
+__all__ = ["ZstdError", "compress", "content_bytes", "decompress", "decompress_exactly_one"]
+
+_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
 def content_bytes(frame: bytes) -> int:
@@ -28,4 +31,14 @@ def decompress(frame: bytes) -> bytes:
     content = decompressor.decompress(frame, max_length=size + 1)
     if not decompressor.eof or len(content) != size:
         raise ZstdError("the frame is incomplete, or its content is longer than stated")
+    return content
+
+
+def decompress_exactly_one(frame: bytes, bytes_max: int) -> bytes:
+    """Decompress another program's frame, which need not state its size. Refuse obsolete formats and further frames,
+    on which decoders disagree. Raises ZstdError."""
+    decompressor = ZstdDecompressor()
+    content = decompressor.decompress(frame, max_length=bytes_max + 1)
+    if not (frame.startswith(_MAGIC) and decompressor.eof) or decompressor.unused_data or len(content) > bytes_max:
+        raise ZstdError(f"the data is not one complete frame of at most {bytes_max} bytes")
     return content

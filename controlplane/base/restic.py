@@ -23,7 +23,7 @@ from controlplane.base.restic_location import prepared, repository_in, with_actu
 from controlplane.base.restic_watch import ABANDONED_LOCK_S, STALE_LOCK_S, ResticWatch, names_other_program
 from controlplane.base.tether import TetheredProgram, tethered
 
-__all__ = ["INSTALL_HINT", "Restic", "ResticError", "ResticSnapshot", "repository_in"]
+__all__ = ["INSTALL_HINT", "Restic", "ResticError", "ResticSnapshot", "begin_step", "check_space", "repository_in"]
 
 T = TypeVar("T")
 
@@ -58,12 +58,22 @@ def _ignore(_text: str) -> None:
     """Discard a report."""
 
 
-def _repair_cache(cache: Path) -> None:
-    """Remove the version files that a power cut has left empty. restic fails on those, but replaces missing ones."""
-    for version in cache.glob("*/version"):
-        with suppress(OSError):  # restic then reports the broken cache itself
-            if version.stat().st_size == 0:
-                version.unlink()
+def begin_step(step: str, tell: Callable[[str], None]) -> Callable[[str], None]:
+    """Report a step, and return a function that reports its progress."""
+    tell(step)
+    return lambda text: tell(f"{step}: {text}")
+
+
+def check_space(location: str) -> None:
+    """Raise ResticError if a directory has no room for backups. Blocks."""
+    if not os.path.isabs(location):
+        return
+    try:
+        free_bytes = shutil.disk_usage(location).free
+    except OSError as error:
+        raise ResticError(f"cannot use {location}: {error.strerror}; mount the backup location") from error
+    if free_bytes < _RESERVE_BYTES:
+        raise ResticError(f"{location} is full: less than {_RESERVE_BYTES // MIB} MiB are free on its disk")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +93,9 @@ class Restic:
 
     Attributes:
         key_hint: the id of the key that the password opens. Each other key that restic tries takes half a second.
-        cache: restic's cache directory. None: there is no cache.
+        cache: a temporary directory for restic's cache. None: there is no cache.
         as_root: see ``subordinate_ids``.
+        aliases: the id under which the backup gateway shows each snapshot. Callers use only the real ids.
     """
 
     location: str
@@ -93,6 +104,7 @@ class Restic:
     key_hint: str = ""
     cache: Path | None = None
     as_root: Sequence[str] = ()
+    aliases: Mapping[str, str] = field(default_factory=dict)
     clock: Clock = field(default_factory=SystemClock, repr=False, compare=False)
 
     @staticmethod
@@ -106,8 +118,6 @@ class Restic:
         env = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
         env |= {"RESTIC_REPOSITORY": self.location, "RESTIC_PASSWORD": self.password}
         env |= {"RESTIC_KEY_HINT": self.key_hint, "RESTIC_PROGRESS_FPS": "2"}
-        if self.cache is not None:
-            _repair_cache(self.cache)
         cache = ["--no-cache"] if self.cache is None else ["--cache-dir", str(self.cache)]
         environment = await asyncio.to_thread(with_actual_region, self.location, self.environment)
         with prepared(environment) as (variables, extra_arguments):
@@ -201,11 +211,12 @@ class Restic:
     ) -> None:
         """Restore the directory ``name`` of a snapshot into ``target``. ``sparse`` needs :meth:`keeps_holes`."""
         options = ["--include", f"/{name}", "--target", str(target), *["--sparse"] * sparse]
-        await self.run("restore", "--no-lock", snapshot, *options, progress=progress)
+        await self.run("restore", "--no-lock", self.aliases.get(snapshot, snapshot), *options, progress=progress)
 
     async def can_extend(self, parent: str) -> bool:
         """Check that a backup could start now. Return False if ``parent`` names a snapshot that cannot be read."""
         await self._check_space()
+        parent = self.aliases.get(parent, parent)
         try:
             await self.run("cat", *(("snapshot", parent[:_PREFIX]) if parent else ("config",)))
         except ResticError as error:
@@ -229,6 +240,7 @@ class Restic:
             parent: an earlier snapshot, whose files are not read again. If it is empty or lost, all files are read.
             made: receives the id of the snapshot, even if this call then fails.
         """
+        parent = self.aliases.get(parent, parent)
         arguments = (f"--parent={parent[:_PREFIX]}" if parent else "--force", *options, "--", *names)
         try:
             return await self._unlocking(lambda: self._backup(directory, arguments, progress, made))
@@ -249,7 +261,7 @@ class Restic:
         async with self._watched("backup", "--json", *arguments, progress=progress, cwd=directory) as (program, watch):
             async for message in _messages(program):
                 if message.get("message_type") == "summary" and message.get("snapshot_id"):
-                    summary = message
+                    summary = {**message, "snapshot_id": self._real_id(message["snapshot_id"])}
                     made(summary["snapshot_id"])
                 elif message.get("message_type") == "status":
                     watch.step = f"{message.get('percent_done', 0):.0%}, {message.get('files_done', 0)} files"
@@ -266,16 +278,11 @@ class Restic:
 
     async def _check_space(self) -> None:
         """restic would fill the disk, and then retry for minutes."""
-        if not os.path.isabs(self.location):
-            return
-        try:
-            free_bytes = (await asyncio.to_thread(shutil.disk_usage, self.location)).free
-        except OSError as error:
-            raise ResticError(
-                f"cannot use {self.location}: {error.strerror}; mount the backup location on this machine"
-            ) from error
-        if free_bytes < _RESERVE_BYTES:
-            raise ResticError(f"{self.location} is full: less than {_RESERVE_BYTES // MIB} MiB are free on its disk")
+        await asyncio.to_thread(check_space, self.location)
+
+    def _real_id(self, snapshot: str) -> str:
+        """Return the id of a snapshot that restic has reported, perhaps with only its first digits."""
+        return next((real for real, alias in self.aliases.items() if alias.startswith(snapshot)), snapshot)
 
     async def files(
         self, snapshot: str, name: str, progress: Callable[[str], object]

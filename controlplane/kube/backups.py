@@ -100,7 +100,7 @@ class BackupPlan(JsonRecord):
     """The settings that are no secret.
 
     Attributes:
-        place: a directory that all machines share, or the URL of a bucket.
+        place: a directory that all replicas share, or the URL of a bucket.
         place_id: a random name in the place's marker file. It stays the same if the place is copied or moved.
         enabled: whether new backups are made. Restores work in both cases.
         every_s, trial_every_s: the time between two backups of a volume, and between two trials.
@@ -157,7 +157,7 @@ class BackupSettings(BackupPlan):
 
     @property
     def node_password(self) -> str:
-        """The password of restic's repository for agents. It does not open the objects, which include Secrets."""
+        """The cluster's own password of restic's repository. Up to release 0.9.0, agents got it."""
         return hashlib.sha256(b"volumes\0" + self.key.encode()).hexdigest()
 
     def is_active_in(self, cluster_id: str) -> bool:

@@ -171,8 +171,9 @@ def main(
         failpoints.arm_from_file()
     try:
         choice = ControllerChoice.parse(controllers)
+        tls_files = tuple(filter(None, (tls_ca, tls_cert, tls_key)))
         settings = ManagerSettings(
-            name, cloud_provider, cloud_config, choice, scheduler, AutoscalerSettings.parse(pod_autoscaler)
+            name, cloud_provider, cloud_config, choice, scheduler, AutoscalerSettings.parse(pod_autoscaler), tls_files
         )
         if endpoints is not None:
             uvloop.run(_serve_alone(endpoints, (tls_ca, tls_cert, tls_key), settings))

@@ -55,6 +55,7 @@ class ManagerSettings:
         name: name of the replica. Events contain it as their source.
         cloud_provider, cloud_config, scheduler, pod_autoscaler: see ``ReplicaConfig``.
         controllers: the controllers that run.
+        tls_files: the CA, and the certificate and key with which the backup gateway calls agents. Empty without TLS.
     """
 
     name: str
@@ -63,6 +64,7 @@ class ManagerSettings:
     controllers: ControllerChoice = ControllerChoice()  # noqa: RUF009 - it is frozen
     scheduler: bool = True
     pod_autoscaler: AutoscalerSettings = AutoscalerSettings()  # noqa: RUF009 - it is frozen
+    tls_files: tuple[Path, ...] = ()
 
 
 class Manager:
@@ -209,6 +211,7 @@ class Manager:
             schedules=self._settings.scheduler,
             connected=partial(connected_nodes, self._calls),
             pod_autoscaler=self._settings.pod_autoscaler,
+            tls_files=self._settings.tls_files,
             name=self._settings.name,
             clock=self._clock,
             rand=self._rand,

@@ -6,7 +6,7 @@ They run in a manager process. In tests with a whole cluster in one process, the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
@@ -26,6 +26,7 @@ from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import load_provider
 from controlplane.controllers.access.root_certificates import RootCertificates
 from controlplane.controllers.backups.controller import BackupController
+from controlplane.controllers.backups.gateway import GatewayProcess
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.cluster.state_metrics import ObjectMetrics
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
@@ -65,6 +66,7 @@ class Workers:
         schedules: whether the scheduler runs.
         connected: see Scheduler.
         pod_autoscaler: the settings of that controller. None: the defaults.
+        tls_files: see GatewayProcess.
         name: name of the replica. The Leases show it.
 
     Raises:
@@ -90,6 +92,7 @@ class Workers:
         schedules: bool = True,
         connected: ConnectedNodes | None = None,
         pod_autoscaler: AutoscalerSettings | None = None,
+        tls_files: Sequence[Path] = (),
         name: str,
         clock: Clock,
         rand: Rand,
@@ -109,7 +112,7 @@ class Workers:
             lambda env: RootCertificates(env, authorities),
             lambda env: PodAutoscaler(env, usage, read_extension, pod_autoscaler),
             lambda env: VolumeController(env, agents, cluster_id),
-            lambda env: BackupController(env, agents, cluster_id),
+            lambda env: BackupController(env, agents, cluster_id, partial(GatewayProcess, tls_files)),
             *([partial(Rebalancer, snapshot=scheduler.snapshot)] if scheduler is not None else []),
         )
         self._client = client

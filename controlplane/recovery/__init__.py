@@ -25,7 +25,8 @@ a replica from starting if its state is not trusted.
 ``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups. ``lineage``
 tells related clusters from unrelated ones, ``succession`` lets a restored cluster continue the backups, and ``bucket``
 has the settings for S3.
-``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes.
+``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes, and
+``gateway`` gives each agent access to those of its own volumes.
 
 ``recording`` notes the revision and the state hash after each log entry. ``delay`` is the wait between two attempts of
 ``archiver`` and ``backups``. ``config`` has the settings, and ``metrics`` the metrics. On etcd, ``mirror_log`` takes

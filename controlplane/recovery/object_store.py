@@ -78,6 +78,10 @@ class BackupStorage(Protocol):
         """Read a whole object, which must be small and is never empty."""
         ...
 
+    def read_part(self, name: str, offset: int, length: int) -> bytes:
+        """Read a part of an object. The result is shorter if the object ends earlier."""
+        ...
+
     def fetch(self, name: str, target: Path) -> None:
         """Copy an object into a local file."""
         ...
@@ -166,8 +170,12 @@ class _Folder:
                 return []
 
     def read(self, name: str) -> bytes:
+        return _bounded(self.read_part(name, 0, _READ_BYTES_MAX + 1), self.locate(name))
+
+    def read_part(self, name: str, offset: int, length: int) -> bytes:
         with _refusals("read", self.locate(name)), (self._root / name).open("rb") as file:
-            return _bounded(file.read(_READ_BYTES_MAX + 1), self.locate(name))
+            file.seek(offset)
+            return file.read(length)
 
     def fetch(self, name: str, target: Path) -> None:
         with _refusals("copy", self.locate(name)), (self._root / name).open("rb") as source, target.open("wb") as out:
@@ -269,9 +277,12 @@ class _Remote:
         return [entry for entry in entries if str(entry["name"]).rstrip("/") != path]
 
     def read(self, name: str) -> bytes:
+        return _bounded(self.read_part(name, 0, _READ_BYTES_MAX + 1), self.locate(name))
+
+    def read_part(self, name: str, offset: int, length: int) -> bytes:
         with _remote_refusals("read", self.locate(name)):
-            data: bytes = self._fs.cat_file(f"{self._root}/{name}", start=0, end=_READ_BYTES_MAX + 1)
-        return _bounded(data, self.locate(name))
+            data: bytes = self._fs.cat_file(f"{self._root}/{name}", start=offset, end=offset + length)
+        return data
 
     def fetch(self, name: str, target: Path) -> None:
         with _remote_refusals("download", self.locate(name)):

@@ -52,7 +52,7 @@ def is_place(objects: BackupStorage) -> bool:
 
 
 def credentials_in(environment: Mapping[str, str], place: str, before: BackupSettings | None = None) -> dict[str, str]:
-    """Return the variables that all machines need to reach a place. Raises ConfigError.
+    """Return the variables that machines with a replica need to reach a place. Raises ConfigError.
 
     Those of the earlier settings stay, unless the user gives both another bucket and a key for it.
     """
@@ -90,6 +90,7 @@ class BackupPlace:
         self._objects: BackupStorage = open_objects(settings.place, scratch=scratch, environment=environment)
         self.folders, self.read, self.fetch = self._objects.folders, self._objects.read, self._objects.fetch
         self.remove, self.locate = self._objects.remove, self._objects.locate
+        self.read_part = self._objects.read_part
 
     @property
     def url(self) -> str:
@@ -106,7 +107,8 @@ class BackupPlace:
     def _check_mounted(self) -> None:
         if not is_url(self._settings.place) and self.stored_id() != self._settings.place_id:
             raise StorageError(
-                f"{self.url} does not have this cluster's {_MARKER}; mount the backup location on every machine"
+                f"{self.url} does not have this cluster's {_MARKER}; mount the backup location on every machine with a "
+                "replica"
             )
 
     def stored_id(self) -> str:

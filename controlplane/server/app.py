@@ -617,6 +617,8 @@ class App:
         options += config.pod_autoscaler.flags()
         if config.cloud_config is not None:
             options += ["--cloud-config", str(config.cloud_config)]
+        if (tls := config.tls) is not None:  # for the backup gateway
+            options += ["--tls-ca", str(tls.ca), "--tls-cert", str(tls.cert), "--tls-key", str(tls.key)]
         self._manager = manager = later.ManagerProcess(
             options,
             self.api,
@@ -672,6 +674,7 @@ class App:
             choice=ControllerChoice.parse(self._config.controllers),
             schedules=self._config.scheduler,
             pod_autoscaler=self._config.pod_autoscaler,
+            tls_files=(tls.ca, tls.cert, tls.key) if (tls := self._config.tls) is not None else (),
             name=self._config.name,
             clock=self._clock,
             rand=self._rand,

@@ -4,7 +4,8 @@
 ``saving``        makes a consistent snapshot of volumes that pods write to
 ``copying``       the temporary copy that keeps the pause short, through ``copy_helper``
 ``quiescing``     runs hooks, and undoes their freezes through ``thaw_helper``
-``reading``       restores a volume, and reads samples for the trial
+``reading``       restores a volume
+``relay``         connects restic to the backup gateway
 ``hooks``         the commands in Velero's annotations
 ``pause``         stops and resumes the processes of pods
 ``fence``         pauses pods whose volumes may have moved to another node

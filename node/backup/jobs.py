@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
@@ -16,9 +16,12 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.base.restic import Restic
+from controlplane.client import backup_upkeep
 from controlplane.kube.backups import JOB_WAITS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import (
+    RepositoryAnswer,
+    RepositoryRequest,
     ResticRepository,
     RetireVolume,
     VolumeJob,
@@ -29,6 +32,7 @@ from controlplane.pb.quarterdeck.v1.backup_pb2 import (
 from node.backup import files, reading
 from node.backup.fence import VolumeFence
 from node.backup.pause import PausedContainers
+from node.backup.relay import RepositoryRelay
 from node.backup.saving import PauseLimitError, VolumeJobError, VolumeSaver, VolumeUsers
 from node.layout import Layout
 from node.runtime.base import Runtime
@@ -52,6 +56,7 @@ class _StartedJob:
     status: VolumeJobStatus
     turns: int = 0
     has_turn: asyncio.Event = field(default_factory=asyncio.Event)
+    relay: RepositoryRelay | None = None
 
 
 class VolumeJobs:
@@ -77,7 +82,6 @@ class VolumeJobs:
         self._volumes = volumes
         self._clock = clock
         self._rand = rand
-        self._cache = layout.persistent / ".restic-cache"
         users = VolumeUsers(runtime, volumes.users_of, pod_of)
         self._saver = VolumeSaver(layout, layout.persistent / ".backup.json", users, pauses, clock)
         self.fence = VolumeFence(layout.persistent / ".fence.json", users.containers, silent_s, pauses, clock)
@@ -134,6 +138,16 @@ class VolumeJobs:
         except OSError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from error
 
+    async def relay(
+        self, answers: AsyncIterator[RepositoryAnswer], write: Callable[[RepositoryRequest], Awaitable[None]]
+    ) -> None:
+        """Serve one call of the backup gateway. Raises StatusError."""
+        grant = (await anext(answers, RepositoryAnswer())).grant
+        job = self._jobs.get(grant.job_id)
+        if job is None or job.relay is None:
+            raise StatusError(Code.NOT_FOUND, f"no job {grant.job_id} waits for the backup gateway")
+        await job.relay.relay(grant, answers, write)
+
     def _cancel(self, job_id: str) -> None:
         """Cancel a job. This happens only once, so that nothing interrupts its cleanup."""
         unwanted = self._jobs.pop(job_id)
@@ -164,35 +178,40 @@ class VolumeJobs:
         def made(snapshot: str) -> None:
             status.saved.volumes.add(snapshot=snapshot)  # after an error, the controller deletes these
 
-        restic = Restic(
-            repository.location, repository.password, dict(repository.environment), repository.key_hint,
-            self._cache, subordinate_ids.find().as_root,
-        )  # fmt: skip
         match job.WhichOneof("kind"):
             case "save":
                 tell("starting")
                 await self._wait_for_earlier_saves(started)
                 turn = partial(self._turn, started) if job.save.takes_turns else nullcontext
-                status.saved.CopyFrom(await self._saver.save(restic, job.save, tell, made, turn))
+                async with self._restic(started, repository) as restic:
+                    status.saved.CopyFrom(await self._saver.save(restic, job.save, tell, made, turn))
                 for volume in status.saved.volumes:
                     self._volumes.note_backup(volume.handle, status.saved.time_ms)
             case "retire":
                 tell("waiting until the pods have stopped")
                 status.modified_ms = await self._retire(job.retire)
             case "restore":
-                async with self._restoring:
+                async with self._restoring, self._restic(started, repository) as restic:
                     await reading.restore(restic, job.restore, self._volumes, self._clock, tell)
-            case "read":
-                uncached, unreadable = replace(restic, cache=None), status.unreadable.__setitem__
-                tell(await reading.read_samples(uncached, job.read, self._rand, tell, unreadable))
-            case "forget":
-                await restic.run("unlock")  # removes only the locks of processes that have died
-                if job.forget.snapshots:  # only controllers of release 0.5.0 send them
-                    await restic.run("forget", "--", *job.forget.snapshots)
-                if job.forget.prune:
-                    await restic.run("prune", progress=tell)
+            case "read" | "forget":
+                await backup_upkeep.run_job(_direct_restic(repository), job, status, self._rand)
             case _:
                 raise VolumeJobError("this agent does not know the kind of the job; upgrade it")
+
+    @asynccontextmanager
+    async def _restic(self, job: _StartedJob, repository: ResticRepository) -> AsyncIterator[Restic]:
+        """Provide restic with the repository of a job, and with a cache that ends with it."""
+        if repository.location:
+            opened: AbstractAsyncContextManager[Restic] = nullcontext(_direct_restic(repository))
+        else:
+            job.relay = RepositoryRelay(self._rand)
+            job.status.uses_gateway = True
+            job.status.progress = "waiting for the backup gateway"
+            self._changed.set()
+            opened = job.relay.opened()
+        async with opened as restic:
+            with self._volumes.staging() as cache:
+                yield replace(restic, cache=cache)
 
     async def _wait_for_earlier_saves(self, started: _StartedJob) -> None:
         """Wait for cancelled jobs with the same volumes, which would resume the pods during this job's pause."""
@@ -225,3 +244,10 @@ class VolumeJobs:
             await files.move(self._volumes.path(job.handle), target)
         await files.flush(target.parent)
         return (await files.scan(target)).modified_ms
+
+
+def _direct_restic(repository: ResticRepository) -> Restic:
+    """Return restic for the real repository, which a manager of release 0.9.0 sends during an upgrade."""
+    environment = dict(repository.environment)
+    as_root = subordinate_ids.find().as_root
+    return Restic(repository.location, repository.password, environment, repository.key_hint, as_root=as_root)

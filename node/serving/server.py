@@ -28,7 +28,7 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import (
     UsageRequest,
     UsageResponse,
 )
-from controlplane.pb.quarterdeck.v1.backup_pb2 import VolumeJobsRequest, VolumeJobsResponse
+from controlplane.pb.quarterdeck.v1.backup_pb2 import RepositoryAnswer, VolumeJobsRequest, VolumeJobsResponse
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     IdentifyRequest,
     IdentifyResponse,
@@ -245,6 +245,18 @@ class AgentServer(AgentServicer):
 
         answer: VolumeJobsResponse = await self._serve("RunVolumeJobs", context, work)
         return answer
+
+    async def RelayRepository(  # type: ignore[override]  # noqa: N802
+        self, request_iterator: AsyncIterator[RepositoryAnswer], context: _Context
+    ) -> None:
+        """Hand one request of restic to the backup gateway."""
+
+        async def relay() -> None:
+            if self._volume_jobs is None:
+                raise StatusError(Code.UNIMPLEMENTED, "this node makes no backups")
+            await self._volume_jobs.relay(aiter(request_iterator), context.write)
+
+        await self._serve("RelayRepository", context, relay)
 
     async def Image(  # type: ignore[override]  # noqa: N802
         self, request: ImageRequest, context: _Context

@@ -32,6 +32,8 @@ log = logging.getLogger("quarterdeck.volumes")
 _GOING: Final = ".going-"
 #: The prefix of directories into which backups are being restored.
 _STAGED: Final = ".staged-"
+#: Up to release 0.9.0, restic kept the lists of all volumes' files here.
+_OLD_CACHE: Final = ".restic-cache"
 _AGAIN_S: Final = 300.0
 #: The permissions of regular files and of directories for the group in the pod's ``fsGroup``.
 _GROUP_FILE: Final = 0o060
@@ -125,7 +127,7 @@ class PersistentVolumes:
 
     @contextlib.contextmanager
     def staging(self) -> Iterator[Path]:
-        """Provide a directory in which a restore builds a volume. Its contents are deleted later. Raises OSError."""
+        """Provide a directory for a restored volume, or for restic's cache. It is deleted later. Raises OSError."""
         directory = Path(tempfile.mkdtemp(prefix=_STAGED, dir=self._layout.persistent))
         try:
             yield directory
@@ -133,8 +135,8 @@ class PersistentVolumes:
             self._discard(directory)
 
     def discard_staged(self) -> None:
-        """Delete the incomplete restores of an earlier agent. Raises OSError."""
-        for directory in list(self._layout.persistent.glob(f"{_STAGED}*")):
+        """Delete the incomplete restores and the caches of an earlier agent. Raises OSError."""
+        for directory in [*self._layout.persistent.glob(f"{_STAGED}*"), *self._layout.persistent.glob(_OLD_CACHE)]:
             self._discard(directory)
 
     def _discard(self, directory: Path) -> None:

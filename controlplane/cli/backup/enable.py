@@ -1,4 +1,4 @@
-"""``qd backup enable`` prepares a place and stores the settings, which all machines follow. ``disable`` ends that."""
+"""``qd backup enable`` prepares a place and stores the settings, which all replicas follow. ``disable`` ends that."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def enable(
     keep: str | None,
     key_file: Path | None,
 ) -> None:
-    """Back up objects and volumes to LOCATION: a directory that all machines mount at that path, or s3://BUCKET/PREFIX.
+    """Back up objects and volumes to LOCATION: a directory that all replicas have at that path, or s3://BUCKET/PREFIX.
 
     Prints the secret that opens the backups. Keep it outside the cluster. Run the command again to change settings or
     to see the secret; settings that you leave out stay. The credentials of a bucket come from AWS_ACCESS_KEY_ID and
@@ -149,7 +149,7 @@ def _check_own(settings: BackupSettings, lineage: str, *, has_secret: bool) -> N
 
 
 async def _prepare_repository(settings: BackupSettings) -> str:
-    """Create restic's repository with a key for the user and one for the agents. Return the id of the second."""
+    """Create restic's repository with a key for the user and one for the cluster. Return the id of the second."""
     place = BackupPlace(settings)
 
     async def key_ids() -> set[str]:
@@ -185,7 +185,9 @@ async def _confirm(client: Client, settings: BackupSettings) -> None:
         f"{span_text(1000 * settings.trial_every_s)}. See `qd backup status`"
     )
     if not is_url(settings.place):
-        err.print(f"{settings.place} must be on storage that outlives the machines, and that each of them mounts there")
+        err.print(
+            f"{settings.place} must outlive the machines. Mount it on each machine with a replica, and on no other"
+        )
 
 
 @click.command()

@@ -11,6 +11,7 @@ docs/operating/backup.md its invariants. ``tests/sim/volumes`` checks them under
 ``upkeep``           runs the trials, and frees the space of deleted backups
 ``catalog``          keeps the list of backups equal to the place, and deletes expired backups
 ``agents``           sends jobs to agents, and collects their results
+``gateway``          starts the process through which agents reach the backups
 ``inventory``        the volumes with their claims, pods and nodes
 ``term``             the state that these parts share
 ``backups_decide``   which backups have expired

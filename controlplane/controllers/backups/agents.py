@@ -1,4 +1,8 @@
-"""Sends jobs to agents, and collects their results. Each request lists all jobs of the node, so it can be repeated."""
+"""Sends jobs to agents, and collects their results. Each request lists all jobs of the node, so it can be repeated.
+
+An agent reaches the backups only through the backup gateway, which gets the same jobs. A node may be stolen, so the
+gateway says which snapshots a job has made, and the manager's clock limits their time.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,19 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError
+from controlplane.controllers.backups.gateway import GatewayCalls
 from controlplane.controllers.storage.volumes import NodeCalls
 from controlplane.kube.backups import JOB_WAITS, span_text
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.pb.quarterdeck.v1.backup_pb2 import ResticRepository, VolumeJob, VolumeJobsRequest, VolumeJobStatus
+from controlplane.pb.quarterdeck.v1.backup_pb2 import VolumeJob, VolumeJobsRequest, VolumeJobStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import VolumeRequest
 
-__all__ = ["AgentJob", "AgentJobs"]
+__all__ = ["GATEWAY", "AgentJob", "AgentJobs"]
 
+#: Stands for the node of the jobs that the gateway runs by itself. No node can have this name.
+GATEWAY: Final = "the backup gateway"
+
+_TRANSFERS: Final = ("save", "restore")
 _CALL_S: Final = 5.0
 #: A job fails if its agent has not answered for this time, if its progress has not changed for this time, and if it
 #: has not ended after this time.
@@ -27,16 +36,23 @@ _DEADLINE_S: Final = 48 * 3_600.0
 
 @dataclass(slots=True)
 class AgentJob:
-    """A job, and its last known status. ``turn`` is the last turn for a pause that it was granted."""
+    """A job, and its last known status.
+
+    Attributes:
+        run_id: the id by which the agent and the gateway know the job.
+        turn: the last turn for a pause that the job was granted.
+    """
 
     node: str
     message: VolumeJob
+    run_id: str
+    began_ms: int
     began_s: float
     heard_s: float
     advanced_s: float
     turn: int = 0
     is_given_up: bool = False
-    status: VolumeJobStatus = field(default_factory=lambda: VolumeJobStatus(progress="waiting for the agent"))
+    status: VolumeJobStatus = field(default_factory=lambda: VolumeJobStatus(progress="starting"))
 
     @property
     def kind(self) -> str:
@@ -45,6 +61,13 @@ class AgentJob:
     @property
     def has_turn(self) -> bool:
         return not self.status.done and self.turn == self.status.turn != 0
+
+    def order(self) -> VolumeJob:
+        """Return the message for the agent and the gateway."""
+        message = VolumeJob()
+        message.CopyFrom(self.message)
+        message.id = self.run_id
+        return message
 
     def fail(self, why: str) -> None:
         """End the job without a result from its agent."""
@@ -66,9 +89,15 @@ class AgentJobs:
     """
 
     def __init__(
-        self, calls: NodeCalls, cluster_id: Callable[[], str], clock: Clock, wake: Callable[[str], None]
+        self,
+        calls: NodeCalls,
+        gateway: GatewayCalls,
+        cluster_id: Callable[[], str],
+        clock: Clock,
+        wake: Callable[[str], None],
     ) -> None:
         self._calls = calls
+        self.gateway = gateway
         self._cluster_id = cluster_id
         self._clock = clock
         self._wake = wake
@@ -82,7 +111,10 @@ class AgentJobs:
         """Return the job with this id. Start it if it is new."""
         if message.id not in self.jobs:
             now_s = self._clock.monotonic()
-            self.jobs[message.id] = AgentJob(node, message, now_s, now_s, now_s)
+            now_ms = self._clock.wall_ms()
+            # A restore continues under a new manager. A backup starts again, because its gateway has ended.
+            run_id = f"{message.id}-{now_ms}" if message.HasField("save") else message.id
+            self.jobs[message.id] = AgentJob(node, message, run_id, now_ms, now_s, now_s, now_s)
             self._wake(node)
         return self.jobs[message.id]
 
@@ -104,23 +136,25 @@ class AgentJobs:
         now_s = self._clock.monotonic()
         for job in (one for one in self.jobs.values() if not one.status.done):
             if now_s - job.heard_s >= _SILENT_S:
-                job.fail(f"the agent of node {job.node} does not answer")
+                job.fail(f"{GATEWAY if job.node == GATEWAY else f'the agent of node {job.node}'} does not answer")
             elif now_s - job.advanced_s >= _STALLED_S:
                 job.fail(
-                    f"no progress for {span_text(round(1000 * _STALLED_S))} ({job.status.progress}); check the disk of "
-                    f"{job.node}, and its access to the backup location"
+                    f"no progress for {span_text(round(1000 * _STALLED_S))} ({job.status.progress}); check the backup "
+                    f"location{'' if job.node == GATEWAY else f' and the disk of {job.node}'}"
                 )
             elif now_s - job.began_s >= _DEADLINE_S:
                 job.fail(f"not done after {_DEADLINE_S / 3_600:g} h ({job.status.progress}); use a faster location")
 
-    async def exchange(self, node: Node, repository: ResticRepository, fenced: Iterable[str]) -> None:
+    def _running(self, node: str) -> dict[str, AgentJob]:
+        return {job.run_id: job for job in self.jobs.values() if job.node == node and not job.status.done}
+
+    async def exchange(self, node: Node, fenced: Iterable[str]) -> None:
         """Send a node its jobs, and store their statuses. Raises ApiError."""
         name = node.metadata.name
-        sent = {key: job for key, job in self.jobs.items() if job.node == name and not job.status.done}
+        sent = self._running(name)
         request = VolumeJobsRequest(
             cluster_id=self._cluster_id(),
-            repository=repository if sent else None,
-            jobs=[job.message for job in sent.values()],
+            jobs=[job.order() for job in sent.values()],
             fenced_handles=fenced,
             turns={key: job.turn for key, job in sent.items() if job.has_turn},
         )
@@ -136,15 +170,60 @@ class AgentJobs:
         now_s = self.answered_s[name] = self._clock.monotonic()
         self.handles[name], self.paused[name] = set(answer.handles), set(answer.paused_handles)
         self.connected_since_s[name] = now_s - answer.connected_ms / 1000
-        for status in answer.jobs:
-            if (known := sent.get(status.id)) is not None and not known.status.done:
-                # The agent limits hooks and pauses itself.
-                if status.progress != known.status.progress or status.progress == JOB_WAITS or status.turn:
-                    known.advanced_s = now_s
-                known.status, known.heard_s = status, now_s
+        statuses = {status.id: status for status in answer.jobs if status.id in sent}
+        users = [sent[key] for key, one in statuses.items() if one.uses_gateway and sent[key].kind in _TRANSFERS]
+        # The gateway is asked after the agent, so it knows each snapshot that the agent has reported.
+        of_gateway = await self._gateway_statuses(node, users)
+        for key, status in statuses.items():
+            if sent[key].kind in _TRANSFERS:
+                _correct(sent[key], status, of_gateway.get(key, VolumeJobStatus()), self._clock.wall_ms())
+            self._store(sent[key], status)
+
+    async def exchange_with_gateway(self) -> None:
+        """Send the gateway its own jobs, and store their statuses."""
+        sent = self._running(GATEWAY)
+        for key, status in (await self._gateway_statuses(Node(), sent.values())).items():
+            self._store(sent[key], status)
+
+    async def _gateway_statuses(self, node: Node, jobs: Collection[AgentJob]) -> dict[str, VolumeJobStatus]:
+        try:
+            return {status.id: status for status in await self.gateway.ask(node, [job.order() for job in jobs])}
+        except ApiError as error:
+            for job in jobs:
+                job.fail(str(error))
+            return {}
+
+    def _store(self, job: AgentJob, status: VolumeJobStatus) -> None:
+        if job.status.done:
+            return
+        job.heard_s = self._clock.monotonic()
+        # The agent limits hooks and pauses itself.
+        if status.progress != job.status.progress or status.progress == JOB_WAITS or status.turn:
+            job.advanced_s = job.heard_s
+        job.status = status
 
     async def remove_directory(self, node: Node, handle: str) -> None:
         """Raises ApiError."""
         request = VolumeRequest(handle=handle, cluster_id=self._cluster_id())
         await self._calls.ask(node, "RemoveVolume", request, timeout_s=_CALL_S)
         self.handles.get(node.metadata.name, set()).discard(handle)
+
+
+def _correct(job: AgentJob, status: VolumeJobStatus, of_gateway: VolumeJobStatus, now_ms: int) -> None:
+    """Change an agent's status so that it names only snapshots of this job, and only a time within the job."""
+    made = [one.snapshot for one in of_gateway.saved.volumes]
+    if of_gateway.error and (status.error or not status.done):
+        status.done = True
+        status.error = of_gateway.error
+    elif status.error and not status.uses_gateway:
+        status.error = f"the agent of node {job.node} is too old; upgrade it"
+    if of_gateway.progress == JOB_WAITS:
+        status.progress = JOB_WAITS
+    if job.kind == "save" and status.done and not status.error:
+        claimed = [(one.handle, one.snapshot) for one in status.saved.volumes]
+        if made and claimed == [(handle, made[-1]) for handle in job.message.save.handles]:
+            status.saved.draft = made[0] if len(made) > 1 else ""
+            status.saved.time_ms = min(max(status.saved.time_ms, job.began_ms), now_ms)
+            return
+        status.error = "the agent has reported a snapshot that the backup gateway has not stored"
+    status.saved.CopyFrom(of_gateway.saved)  # the controller deletes the snapshots of a failed or cancelled job

@@ -12,13 +12,12 @@ from dataclasses import replace
 from itertools import filterfalse
 from typing import Any, Final
 
-from controlplane.base.errors import ConfigError
-from controlplane.base.restic import repository_in
 from controlplane.client.backup_objects import claim_place, read_settings, write_status
 from controlplane.client.interface import ApiError
-from controlplane.controllers.backups.agents import AgentJobs
+from controlplane.controllers.backups.agents import GATEWAY, AgentJobs
 from controlplane.controllers.backups.catalog import BackupCatalog, OpenPlace, open_place
 from controlplane.controllers.backups.failover import VolumeFailovers
+from controlplane.controllers.backups.gateway import GatewayCalls
 from controlplane.controllers.backups.inventory import VolumeInventory
 from controlplane.controllers.backups.replaced import ReplacedDirectories
 from controlplane.controllers.backups.restores import VolumeRestores
@@ -46,7 +45,6 @@ from controlplane.kube.backups import (
 from controlplane.kube.volume_groups import home_of
 from controlplane.kube.volume_history import history_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume
-from controlplane.pb.quarterdeck.v1.backup_pb2 import ResticRepository
 
 __all__ = ["BackupController"]
 
@@ -94,10 +92,16 @@ class BackupController(Controller):
     workers = 32  # a request to an agent waits for the end of its jobs, or for a timeout
 
     def __init__(
-        self, env: Environment, agents: NodeCalls, cluster_id: Callable[[], str], open_place: OpenPlace = open_place
+        self,
+        env: Environment,
+        agents: NodeCalls,
+        cluster_id: Callable[[], str],
+        open_gateway: Callable[[BackupSettings], GatewayCalls],
+        open_place: OpenPlace = open_place,
     ) -> None:
         super().__init__(env)
         self._calls = agents
+        self._open_gateway = open_gateway
         self._cluster_id = cluster_id
         self._open_place = open_place
         self._parts: _Parts | None = None
@@ -113,6 +117,7 @@ class BackupController(Controller):
     def on_stop(self) -> None:
         if self._parts is not None:
             self._parts.term.catalog.close()
+            self._parts.term.agents.gateway.close()
         self._parts = None
 
     def keys(self) -> Iterable[str]:
@@ -173,7 +178,7 @@ class BackupController(Controller):
             settings = replace(settings, cluster_id=self._cluster_id())
         if parts is None or parts.term.settings != settings:  # the running jobs may write to another place
             self.on_stop()
-            agents = AgentJobs(self._calls, self._cluster_id, env.clock, lambda node: self.enqueue(_NODE + node))
+            agents = AgentJobs(self._calls, self._open_gateway(settings), self._cluster_id, env.clock, self._wake)
             catalog = BackupCatalog(
                 env, self._inventory, settings, await self._open_place(settings), self._cluster_id(),
                 lambda: self.enqueue(_PLACE),
@@ -197,6 +202,9 @@ class BackupController(Controller):
 
     # -- agents ------------------------------------------------------------------------------------------------------
 
+    def _wake(self, node: str) -> None:
+        self.enqueue(_NODE + node)
+
     def _follow_nodes(self, parts: _Parts) -> None:
         """Ask the agents that have directories of volumes, and tell them which volumes can fail over."""
         names = {*parts.failovers.witnesses(), *(one.node for one in (parts.term.catalog.histories or {}).values())}
@@ -205,7 +213,7 @@ class BackupController(Controller):
             names |= {node_of(volume), home_of(volume)[0], *history.unused.values()}
             names |= {one.node for one in history.replaced if one.handle}
         names |= {job.node for job in parts.term.agents.jobs.values()}
-        nodes = {name: parts.failovers.fenced.get(name, []) for name in names if name}
+        nodes = {name: parts.failovers.fenced.get(name, []) for name in names - {"", GATEWAY}}
         for name in sorted({*nodes, *parts.nodes}):
             if nodes.get(name) != parts.nodes.get(name):
                 self.enqueue(_NODE + name)
@@ -215,6 +223,8 @@ class BackupController(Controller):
         parts.failovers.confirmed = {name: one for name, one in parts.failovers.confirmed.items() if name in known}
 
     async def _exchange(self, parts: _Parts, name: str) -> float | None:
+        if name == GATEWAY:
+            return await self._exchange_with_gateway(parts.term.agents)
         if not parts.knows_nodes:  # an empty list of handles would open the agent's fence
             return _BUSY_S
         agents, node, fenced = parts.term.agents, self._inventory.nodes.get(name), parts.nodes.get(name, [])
@@ -226,14 +236,14 @@ class BackupController(Controller):
         volumes = self._inventory.volumes().items()
         seen = {key: handle_of(one) for key, one in volumes if node_of(one) == name and order_of(one) is None}
         try:
-            await agents.exchange(node, _repository(parts.term.settings), fenced)
+            await agents.exchange(node, fenced)
             parts.saves.seen |= seen
             parts.failovers.confirmed[name] = fenced
             parts.saves.grant_turns()
             for handle in parts.replaced.removable(name):
                 await agents.remove_directory(node, handle)
                 self.enqueue(_PLAN)
-        except (ApiError, ConfigError) as error:
+        except ApiError as error:
             log.debug("event=volume_jobs_not_sent node=%s reason=%r", name, str(error))
         jobs = [job for job in agents.jobs.values() if job.node == name]
         if any(job.status.done for job in jobs):
@@ -246,6 +256,13 @@ class BackupController(Controller):
             return _AGENT_IDLE_S if name in agents.handles else _IDLE_S
         agents.handles.pop(name, None)
         return None
+
+    async def _exchange_with_gateway(self, agents: AgentJobs) -> float | None:
+        await agents.exchange_with_gateway()
+        jobs = [job for job in agents.jobs.values() if job.node == GATEWAY]
+        if any(job.status.done for job in jobs):
+            self.enqueue(_PLAN)
+        return _BUSY_S if jobs else None
 
     # -- the report --------------------------------------------------------------------------------------------------
 
@@ -284,13 +301,6 @@ class BackupController(Controller):
             losses=_limited(report.losses),
             warnings=_limited(report.warnings),
         )
-
-
-def _repository(settings: BackupSettings) -> ResticRepository:
-    location, environment = repository_in(settings.place, settings.environment)
-    return ResticRepository(
-        location=location, password=settings.node_password, key_hint=settings.node_key_id, environment=environment
-    )
 
 
 def _limited(messages: Mapping[str, str]) -> dict[str, str]:

@@ -1,5 +1,7 @@
 """Runs the work on the whole repository: trials, the deletion of expired backups, and the prune that frees their space.
 
+The backup gateway runs trials and prunes, because they read all volumes.
+
 Trials and deletions run beside backups, but not beside each other. restic prunes only while nothing else uses the
 repository. So a prune waits for a gap between backups, has a time limit, and is cancelled when a user waits.
 """
@@ -10,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from controlplane.client.backup_objects import write_status
-from controlplane.controllers.backups.agents import AgentJob
+from controlplane.controllers.backups.agents import GATEWAY, AgentJob
 from controlplane.controllers.backups.inventory import saved_volume
 from controlplane.controllers.backups.saves import VolumeSaves
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
@@ -44,8 +46,6 @@ class PlaceUpkeep:
         self._tried: list[VolumeBackup] = []
         self._without_backup: list[str] = []
         self._job: AgentJob | None = None
-        #: When the last job failed on each node. The next job prefers another node.
-        self._failed_s: dict[str, float] = {}
         self._is_cleaning_up = False
         self._cleaned_s = self._prune_at_s = term.began_s
         self._prune_limit_s = _PRUNE_LIMIT_S
@@ -87,18 +87,7 @@ class PlaceUpkeep:
             return True
         return not self._start_prune()
 
-    def _some_agent(self) -> str:
-        """A node for work on the whole repository. A node that has made a backup has restic and reaches the place."""
-        saved_ms = {
-            one.node: one.time_ms for one in sorted(self._term.catalog.backups.values(), key=lambda one: one.time_ms)
-        }
-        ready = [node.metadata.name for node in self._term.inventory.agents()]
-        proven = [name for name in ready if name in saved_ms] or ready
-        return min(proven, key=lambda name: (self._failed_s.get(name, 0.0), -saved_ms.get(name, 0), name), default="")
-
     def _end(self, job: AgentJob) -> None:
-        if job.status.error:
-            self._failed_s[job.node] = self._term.env.clock.monotonic()
         self._term.agents.drop(job)
         self._job = None
 
@@ -114,11 +103,9 @@ class PlaceUpkeep:
             return
         self._tried, self._trial_request, self._trial_due_s = list(filter(None, current.values())), request, None
         message = VolumeJob(id=term.env.rand.token(8).hex(), read=ReadBackups(volumes=map(saved_volume, self._tried)))
-        self._job = job = term.agents.start(self._some_agent(), message)
+        self._job = job = term.agents.start(GATEWAY, message)
         if not term.catalog.backups:
             job.status.done = True
-        elif not job.node:
-            job.fail("no node is ready")
 
     async def _end_trial(self, job: AgentJob) -> None:
         term, status, clock = self._term, job.status, self._term.env.clock
@@ -149,11 +136,11 @@ class PlaceUpkeep:
         term, late_s = self._term, self._term.env.clock.monotonic() - self._prune_at_s
         # An earlier manager or a failed backup may also have left unused data.
         is_due = late_s >= (0 if term.catalog.has_deleted else _PRUNE_EVERY_S) and term.settings.node_key_id
-        if not is_due or self._trial.found_damage or self._saves.requested or not (node := self._some_agent()):
+        if not is_due or self._trial.found_damage or self._saves.requested:
             return False
         if not term.agents.jobs:
             self._job = term.agents.start(
-                node, VolumeJob(id=term.env.rand.token(8).hex(), forget=ForgetBackups(prune=True))
+                GATEWAY, VolumeJob(id=term.env.rand.token(8).hex(), forget=ForgetBackups(prune=True))
             )
             return True
         if late_s >= _PRUNE_LATE_S:
@@ -163,7 +150,7 @@ class PlaceUpkeep:
     def _follow_prune(self, job: AgentJob, *, user_waits: bool) -> None:
         term, now_s = self._term, self._term.env.clock.monotonic()
         if not job.status.done and now_s - job.began_s >= self._prune_limit_s:
-            job.fail(f"restic prune on {job.node} took more than {span_text(round(1000 * self._prune_limit_s))}")
+            job.fail(f"restic prune took more than {span_text(round(1000 * self._prune_limit_s))}")
             self._prune_limit_s = min(2 * self._prune_limit_s, _PRUNE_EVERY_S)
         if job.status.done:
             self._prune_failure, term.catalog.has_deleted = job.status.error, bool(job.status.error)

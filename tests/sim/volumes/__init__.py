@@ -9,6 +9,7 @@ the API, the scheduler, the pods, the disks, and restic with the saver that driv
 ``checks``     the invariants. They judge by the simulated files, not by the controller's records
 ``machine``    a machine with its disk, its agent and its pods
 ``place``      the place and restic
+``gateway``    the backup gateway
 ``api``        the API, and caches that lag behind it
 ``manager``    runs the controller, and kills it between two writes
 ``clock``      virtual time

@@ -94,6 +94,12 @@ class Machine:
         except StatusError as error:
             raise ApiError(error.code, str(error)) from error
 
+    async def relay(self, job_id):
+        """Let a job use the simulated place, as the first call of the gateway does."""
+        if self.answers:
+            with contextlib.suppress(StatusError):
+                await self._jobs.relay(_Grants(job_id), None)
+
     def tick(self):
         """Follow the pods' objects, and let each running pod write."""
         world, now_s = self.world, self.world.clock.now_s
@@ -141,6 +147,9 @@ class Machine:
     def discard_staged(self):
         """A simulated restore is atomic."""
 
+    def staging(self):
+        return contextlib.nullcontext()
+
     async def recover(self):
         """A simulated pause ends with its agent."""
 
@@ -156,7 +165,7 @@ class Machine:
     def users_of(self, handle):
         return [uid for uid, one in self.containers.items() if self.disk.get(handle) in one.directories]
 
-    async def save(self, _restic, job, tell, made, turn=contextlib.nullcontext):
+    async def save(self, restic, job, tell, made, turn=contextlib.nullcontext):
         world, directories = self.world, {handle: self.disk.get(handle) for handle in job.handles}
         if not all(directories.values()):
             raise VolumeJobError("the directory does not exist")
@@ -167,20 +176,21 @@ class Machine:
             tell(f"first pass {world.clock.now_s if trouble == 'is slow' else ''}")
             await asyncio.sleep(10)
         await world.place.use(world.random.uniform(0.1, 0.5), writes=True)
-        made(draft := self._snapshot({}))
+        made(draft := self._snapshot(restic, {}))
         if trouble == "fails":
             raise VolumeJobError("a file cannot be read")
         async with turn():
             files, time_ms = await self._read_paused(directories)
         await world.place.use(0.1, writes=True)
-        made(snapshot := self._snapshot(files))
+        made(snapshot := self._snapshot(restic, files))
         if world.damaging == world.app_of[volume] and job.takes_turns:
             world.place.damaged.add(snapshot)
         volumes = [SavedVolume(snapshot=snapshot, handle=handle) for handle in job.handles]
         return SaveResult(volumes=volumes, time_ms=time_ms, method="paused", draft=draft)
 
-    def _snapshot(self, files):
+    def _snapshot(self, restic, files):
         self.world.place.saved[snapshot := self.world.rand.token(8).hex()] = files
+        self.world.place.made[restic.location].append(snapshot)
         return snapshot
 
     async def _read_paused(self, directories):
@@ -197,8 +207,34 @@ class Machine:
                 container.paused_s = None
 
 
+@dataclass
+class _Grants:
+    """The messages of the gateway. The simulated loop could not close an asynchronous generator."""
+
+    job_id: str
+
+    async def __anext__(self):
+        return SimpleNamespace(grant=self)
+
+
+class _Relay:
+    """Stands in for ``RepositoryRelay``. The location of its restic is the id of the job."""
+
+    def __init__(self, _rand):
+        self._job_id = asyncio.get_running_loop().create_future()
+
+    @contextlib.asynccontextmanager
+    async def opened(self):
+        yield jobs.Restic(await self._job_id, "")
+
+    async def relay(self, grant, _answers, _write):
+        if not self._job_id.done():
+            self._job_id.set_result(grant.job_id)
+
+
 class _Tools:
-    """The functions of ``reading``, ``files`` and ``pause`` that the job runner and the fence call."""
+    """The functions of ``reading``, ``files`` and ``pause`` that the job runner and the fence call. Only agents of
+    earlier releases call ``read_samples`` and ``run``."""
 
     def __init__(self, world):
         self._world, self._place = world, world.place
@@ -263,7 +299,7 @@ def simulated_tools(world):
     with (
         patch.multiple(
             jobs, create=True, reading=tools, files=tools, VolumeSaver=lambda machine, *_: machine,
-            log=SimpleNamespace(info=lambda *_: None, error=log_error),
+            RepositoryRelay=_Relay, log=SimpleNamespace(info=lambda *_: None, error=log_error),
         ),
         patch.object(jobs.Restic, "run", tools.run),
         patch.multiple(fence, pause=tools, read_json=stored.get),

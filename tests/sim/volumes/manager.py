@@ -11,6 +11,7 @@ from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.base import Environment
 from tests.sim.volumes.api import Caches, Client
+from tests.sim.volumes.gateway import Gateway
 
 
 class Manager:
@@ -21,7 +22,8 @@ class Manager:
         self._world = world
         self._caches = Caches(lambda: world.random.choice((0.001, 0.001, 0.02, world.lag_s)))
         env = Environment(Client(world.store, self._written), self._caches, self, world.clock, world.rand)
-        self._controller = BackupController(env, self, lambda: "c1", *([world.place.open] * world.is_current))
+        storage = (lambda _: Gateway(world.place, self._connect), world.place.open) if world.is_current else ()
+        self._controller = BackupController(env, self, lambda: "c1", *storage)
         self._caches.fill(world.store)
         world.store.watchers.append(self._caches.changed)
         self._tasks, self._wanted = [], {}
@@ -36,6 +38,9 @@ class Manager:
         self._world.store.watchers.remove(self._caches.changed)
         for task in self._tasks:
             task.cancel()
+
+    async def _connect(self, node, job_id):
+        await self._world.machines[node].relay(job_id)
 
     def _enqueue(self, key, _delay_s):
         if key not in self._wanted:

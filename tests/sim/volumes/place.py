@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 
 from controlplane.base.errors import StorageError
 
 
 class Place:
-    """``state`` is ``well``, ``slow``, ``full`` or ``away``. ``saved`` has the files of each snapshot, by handle."""
+    """``state`` is ``well``, ``slow``, ``full`` or ``away``. ``saved`` has the files of each snapshot, by handle.
+    ``made`` has the snapshots of each job."""
 
     def __init__(self):
         self.state = "well"
         self.saved = {}
+        self.made = defaultdict(list)
         self.catalogs = {}
         self.damaged = set()
 

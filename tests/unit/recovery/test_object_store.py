@@ -28,24 +28,6 @@ from controlplane.recovery.retention import prune
 from tests.unit.recovery.support import CLUSTER, NAME, Life
 
 
-@pytest.fixture(scope="module")
-def s3() -> Iterator[str]:
-    """The endpoint URL of an S3 server on loopback, which has one bucket."""
-    import boto3
-    from moto.server import ThreadedMotoServer
-
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
-    client = boto3.client(
-        "s3", endpoint_url=endpoint, aws_access_key_id="test", aws_secret_access_key="test", region_name="us-east-1"
-    )
-    client.create_bucket(Bucket="backups")
-    client.close()
-    yield endpoint
-    server.stop()
-
-
 @pytest.fixture(params=["directory", "memory", pytest.param("s3", marks=pytest.mark.slow)])
 def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BackupStorage:
     if request.param == "directory":

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+controlplane/pb/quarterdeck/v1/backup.proto\x12\x0equarterdeck.v1\"\x89\x02\n\x11VolumeJobsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x34\n\nrepository\x18\x02 \x01(\x0b\x32 .quarterdeck.v1.ResticRepository\x12\'\n\x04jobs\x18\x03 \x03(\x0b\x32\x19.quarterdeck.v1.VolumeJob\x12\x16\n\x0e\x66\x65nced_handles\x18\x04 \x03(\t\x12;\n\x05turns\x18\x05 \x03(\x0b\x32,.quarterdeck.v1.VolumeJobsRequest.TurnsEntry\x1a,\n\nTurnsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x05:\x02\x38\x01\"\xc4\x01\n\x10ResticRepository\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x10\n\x08key_hint\x18\x03 \x01(\t\x12\x46\n\x0b\x65nvironment\x18\x04 \x03(\x0b\x32\x31.quarterdeck.v1.ResticRepository.EnvironmentEntry\x1a\x32\n\x10\x45nvironmentEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8c\x02\n\tVolumeJob\x12\n\n\x02id\x18\x01 \x01(\t\x12+\n\x04save\x18\x02 \x01(\x0b\x32\x1b.quarterdeck.v1.SaveVolumesH\x00\x12\x30\n\x07restore\x18\x03 \x01(\x0b\x32\x1d.quarterdeck.v1.RestoreVolumeH\x00\x12+\n\x04read\x18\x04 \x01(\x0b\x32\x1b.quarterdeck.v1.ReadBackupsH\x00\x12/\n\x06\x66orget\x18\x05 \x01(\x0b\x32\x1d.quarterdeck.v1.ForgetBackupsH\x00\x12.\n\x06retire\x18\x06 \x01(\x0b\x32\x1c.quarterdeck.v1.RetireVolumeH\x00\x42\x06\n\x04kind\"a\n\x0bSaveVolumes\x12\x0f\n\x07handles\x18\x01 \x03(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x0e\n\x06unused\x18\x04 \x01(\x08\x12\x13\n\x0btakes_turns\x18\x05 \x01(\x08\"2\n\x0cRetireVolume\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x12\n\nnew_handle\x18\x02 \x01(\t\"L\n\rRestoreVolume\x12+\n\x06source\x18\x01 \x01(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0e\n\x06handle\x18\x02 \x01(\t\";\n\x0bReadBackups\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\"1\n\rForgetBackups\x12\x11\n\tsnapshots\x18\x01 \x03(\t\x12\r\n\x05prune\x18\x02 \x01(\x08\"q\n\x0bSavedVolume\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0e\n\x06handle\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\r\n\x05\x66iles\x18\x04 \x01(\x03\x12\x0e\n\x06sparse\x18\x05 \x01(\x08\x12\r\n\x05\x63laim\x18\x06 \x01(\t\"\x82\x01\n\x12VolumeJobsResponse\x12-\n\x04jobs\x18\x01 \x03(\x0b\x32\x1f.quarterdeck.v1.VolumeJobStatus\x12\x0f\n\x07handles\x18\x02 \x03(\t\x12\x16\n\x0epaused_handles\x18\x03 \x03(\t\x12\x14\n\x0c\x63onnected_ms\x18\x04 \x01(\x03\"\xac\x02\n\x0fVolumeJobStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x10\n\x08progress\x18\x04 \x01(\t\x12)\n\x05saved\x18\x05 \x01(\x0b\x32\x1a.quarterdeck.v1.SaveResult\x12\x0c\n\x04turn\x18\x06 \x01(\x05\x12\x18\n\x10over_pause_limit\x18\x07 \x01(\x08\x12\x43\n\nunreadable\x18\x08 \x03(\x0b\x32/.quarterdeck.v1.VolumeJobStatus.UnreadableEntry\x12\x13\n\x0bmodified_ms\x18\t \x01(\x03\x1a\x31\n\x0fUnreadableEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x91\x01\n\nSaveResult\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x10\n\x08pause_ms\x18\x04 \x01(\x03\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x05 \x01(\x03\x12\r\n\x05\x64raft\x18\x06 \x01(\tBW\n\x11quarterdeck.pb.v1B\x0b\x42\x61\x63kupProtoP\x01Z3quarterdeck.invalid/pb/quarterdeck/v1;quarterdeckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+controlplane/pb/quarterdeck/v1/backup.proto\x12\x0equarterdeck.v1\"\x89\x02\n\x11VolumeJobsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x34\n\nrepository\x18\x02 \x01(\x0b\x32 .quarterdeck.v1.ResticRepository\x12\'\n\x04jobs\x18\x03 \x03(\x0b\x32\x19.quarterdeck.v1.VolumeJob\x12\x16\n\x0e\x66\x65nced_handles\x18\x04 \x03(\t\x12;\n\x05turns\x18\x05 \x03(\x0b\x32,.quarterdeck.v1.VolumeJobsRequest.TurnsEntry\x1a,\n\nTurnsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x05:\x02\x38\x01\"\xc4\x01\n\x10ResticRepository\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x10\n\x08key_hint\x18\x03 \x01(\t\x12\x46\n\x0b\x65nvironment\x18\x04 \x03(\x0b\x32\x31.quarterdeck.v1.ResticRepository.EnvironmentEntry\x1a\x32\n\x10\x45nvironmentEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"_\n\x11RepositoryRequest\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0e\n\x06length\x18\x05 \x01(\x04\"\xd6\x01\n\x10RepositoryAnswer\x12.\n\x05grant\x18\x01 \x01(\x0b\x32\x1f.quarterdeck.v1.RepositoryGrant\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0e\n\x06status\x18\x03 \x01(\x05\x12\x42\n\tsnapshots\x18\x04 \x03(\x0b\x32/.quarterdeck.v1.RepositoryAnswer.SnapshotsEntry\x1a\x30\n\x0eSnapshotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xa8\x01\n\x0fRepositoryGrant\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x41\n\tsnapshots\x18\x03 \x03(\x0b\x32..quarterdeck.v1.RepositoryGrant.SnapshotsEntry\x1a\x30\n\x0eSnapshotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8c\x02\n\tVolumeJob\x12\n\n\x02id\x18\x01 \x01(\t\x12+\n\x04save\x18\x02 \x01(\x0b\x32\x1b.quarterdeck.v1.SaveVolumesH\x00\x12\x30\n\x07restore\x18\x03 \x01(\x0b\x32\x1d.quarterdeck.v1.RestoreVolumeH\x00\x12+\n\x04read\x18\x04 \x01(\x0b\x32\x1b.quarterdeck.v1.ReadBackupsH\x00\x12/\n\x06\x66orget\x18\x05 \x01(\x0b\x32\x1d.quarterdeck.v1.ForgetBackupsH\x00\x12.\n\x06retire\x18\x06 \x01(\x0b\x32\x1c.quarterdeck.v1.RetireVolumeH\x00\x42\x06\n\x04kind\"a\n\x0bSaveVolumes\x12\x0f\n\x07handles\x18\x01 \x03(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x0e\n\x06unused\x18\x04 \x01(\x08\x12\x13\n\x0btakes_turns\x18\x05 \x01(\x08\"2\n\x0cRetireVolume\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x12\n\nnew_handle\x18\x02 \x01(\t\"L\n\rRestoreVolume\x12+\n\x06source\x18\x01 \x01(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0e\n\x06handle\x18\x02 \x01(\t\";\n\x0bReadBackups\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\"1\n\rForgetBackups\x12\x11\n\tsnapshots\x18\x01 \x03(\t\x12\r\n\x05prune\x18\x02 \x01(\x08\"q\n\x0bSavedVolume\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0e\n\x06handle\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\r\n\x05\x66iles\x18\x04 \x01(\x03\x12\x0e\n\x06sparse\x18\x05 \x01(\x08\x12\r\n\x05\x63laim\x18\x06 \x01(\t\"\x82\x01\n\x12VolumeJobsResponse\x12-\n\x04jobs\x18\x01 \x03(\x0b\x32\x1f.quarterdeck.v1.VolumeJobStatus\x12\x0f\n\x07handles\x18\x02 \x03(\t\x12\x16\n\x0epaused_handles\x18\x03 \x03(\t\x12\x14\n\x0c\x63onnected_ms\x18\x04 \x01(\x03\"\xc2\x02\n\x0fVolumeJobStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x10\n\x08progress\x18\x04 \x01(\t\x12)\n\x05saved\x18\x05 \x01(\x0b\x32\x1a.quarterdeck.v1.SaveResult\x12\x0c\n\x04turn\x18\x06 \x01(\x05\x12\x18\n\x10over_pause_limit\x18\x07 \x01(\x08\x12\x43\n\nunreadable\x18\x08 \x03(\x0b\x32/.quarterdeck.v1.VolumeJobStatus.UnreadableEntry\x12\x13\n\x0bmodified_ms\x18\t \x01(\x03\x12\x14\n\x0cuses_gateway\x18\n \x01(\x08\x1a\x31\n\x0fUnreadableEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x91\x01\n\nSaveResult\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x10\n\x08pause_ms\x18\x04 \x01(\x03\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x05 \x01(\x03\x12\r\n\x05\x64raft\x18\x06 \x01(\tBW\n\x11quarterdeck.pb.v1B\x0b\x42\x61\x63kupProtoP\x01Z3quarterdeck.invalid/pb/quarterdeck/v1;quarterdeckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,6 +36,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VOLUMEJOBSREQUEST_TURNSENTRY']._serialized_options = b'8\001'
   _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._loaded_options = None
   _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_options = b'8\001'
+  _globals['_REPOSITORYANSWER_SNAPSHOTSENTRY']._loaded_options = None
+  _globals['_REPOSITORYANSWER_SNAPSHOTSENTRY']._serialized_options = b'8\001'
+  _globals['_REPOSITORYGRANT_SNAPSHOTSENTRY']._loaded_options = None
+  _globals['_REPOSITORYGRANT_SNAPSHOTSENTRY']._serialized_options = b'8\001'
   _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._loaded_options = None
   _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_options = b'8\001'
   _globals['_VOLUMEJOBSREQUEST']._serialized_start=64
@@ -46,26 +50,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESTICREPOSITORY']._serialized_end=528
   _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_start=478
   _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_end=528
-  _globals['_VOLUMEJOB']._serialized_start=531
-  _globals['_VOLUMEJOB']._serialized_end=799
-  _globals['_SAVEVOLUMES']._serialized_start=801
-  _globals['_SAVEVOLUMES']._serialized_end=898
-  _globals['_RETIREVOLUME']._serialized_start=900
-  _globals['_RETIREVOLUME']._serialized_end=950
-  _globals['_RESTOREVOLUME']._serialized_start=952
-  _globals['_RESTOREVOLUME']._serialized_end=1028
-  _globals['_READBACKUPS']._serialized_start=1030
-  _globals['_READBACKUPS']._serialized_end=1089
-  _globals['_FORGETBACKUPS']._serialized_start=1091
-  _globals['_FORGETBACKUPS']._serialized_end=1140
-  _globals['_SAVEDVOLUME']._serialized_start=1142
-  _globals['_SAVEDVOLUME']._serialized_end=1255
-  _globals['_VOLUMEJOBSRESPONSE']._serialized_start=1258
-  _globals['_VOLUMEJOBSRESPONSE']._serialized_end=1388
-  _globals['_VOLUMEJOBSTATUS']._serialized_start=1391
-  _globals['_VOLUMEJOBSTATUS']._serialized_end=1691
-  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_start=1642
-  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_end=1691
-  _globals['_SAVERESULT']._serialized_start=1694
-  _globals['_SAVERESULT']._serialized_end=1839
+  _globals['_REPOSITORYREQUEST']._serialized_start=530
+  _globals['_REPOSITORYREQUEST']._serialized_end=625
+  _globals['_REPOSITORYANSWER']._serialized_start=628
+  _globals['_REPOSITORYANSWER']._serialized_end=842
+  _globals['_REPOSITORYANSWER_SNAPSHOTSENTRY']._serialized_start=794
+  _globals['_REPOSITORYANSWER_SNAPSHOTSENTRY']._serialized_end=842
+  _globals['_REPOSITORYGRANT']._serialized_start=845
+  _globals['_REPOSITORYGRANT']._serialized_end=1013
+  _globals['_REPOSITORYGRANT_SNAPSHOTSENTRY']._serialized_start=794
+  _globals['_REPOSITORYGRANT_SNAPSHOTSENTRY']._serialized_end=842
+  _globals['_VOLUMEJOB']._serialized_start=1016
+  _globals['_VOLUMEJOB']._serialized_end=1284
+  _globals['_SAVEVOLUMES']._serialized_start=1286
+  _globals['_SAVEVOLUMES']._serialized_end=1383
+  _globals['_RETIREVOLUME']._serialized_start=1385
+  _globals['_RETIREVOLUME']._serialized_end=1435
+  _globals['_RESTOREVOLUME']._serialized_start=1437
+  _globals['_RESTOREVOLUME']._serialized_end=1513
+  _globals['_READBACKUPS']._serialized_start=1515
+  _globals['_READBACKUPS']._serialized_end=1574
+  _globals['_FORGETBACKUPS']._serialized_start=1576
+  _globals['_FORGETBACKUPS']._serialized_end=1625
+  _globals['_SAVEDVOLUME']._serialized_start=1627
+  _globals['_SAVEDVOLUME']._serialized_end=1740
+  _globals['_VOLUMEJOBSRESPONSE']._serialized_start=1743
+  _globals['_VOLUMEJOBSRESPONSE']._serialized_end=1873
+  _globals['_VOLUMEJOBSTATUS']._serialized_start=1876
+  _globals['_VOLUMEJOBSTATUS']._serialized_end=2198
+  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_start=2149
+  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_end=2198
+  _globals['_SAVERESULT']._serialized_start=2201
+  _globals['_SAVERESULT']._serialized_end=2346
 # @@protoc_insertion_point(module_scope)

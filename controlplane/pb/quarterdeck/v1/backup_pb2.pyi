@@ -55,7 +55,7 @@ class VolumeJobsRequest(_message.Message):
     """As in VolumeRequest."""
     @_builtins.property
     def repository(self) -> Global___ResticRepository:
-        """Set if there are jobs."""
+        """Only managers of release 0.9.0 set it. Later ones serve each job through Agent.RelayRepository."""
 
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeJob]: ...
@@ -138,6 +138,147 @@ class ResticRepository(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResticRepository: _TypeAlias = ResticRepository  # noqa: Y015
+
+@_typing.final
+class RepositoryRequest(_message.Message):
+    """A part of a request of restic, in its REST protocol. The body comes first. The last part has the other fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    method: _builtins.str
+    """GET, POST or DELETE."""
+    path: _builtins.str
+    """Without the first slash."""
+    offset: _builtins.int
+    """The range to read. The length 0 means the rest of the file."""
+    length: _builtins.int
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        method: _builtins.str = ...,
+        path: _builtins.str = ...,
+        offset: _builtins.int = ...,
+        length: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "length", b"length", "method", b"method", "offset", b"offset", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepositoryRequest: _TypeAlias = RepositoryRequest  # noqa: Y015
+
+@_typing.final
+class RepositoryAnswer(_message.Message):
+    """A message of the backup gateway: first the grant, then the parts of the answer's body, and then its status."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SnapshotsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    GRANT_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    status: _builtins.int
+    """The status code of HTTP."""
+    @_builtins.property
+    def grant(self) -> Global___RepositoryGrant: ...
+    @_builtins.property
+    def snapshots(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The snapshot that the request has stored, as in RepositoryGrant."""
+
+    def __init__(
+        self,
+        *,
+        grant: Global___RepositoryGrant | None = ...,
+        data: _builtins.bytes = ...,
+        status: _builtins.int = ...,
+        snapshots: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "grant", b"grant", "snapshots", b"snapshots", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepositoryAnswer: _TypeAlias = RepositoryAnswer  # noqa: Y015
+
+@_typing.final
+class RepositoryGrant(_message.Message):
+    """Opens the repository of one job, which contains only the volumes of that job."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SnapshotsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    job_id: _builtins.str
+    password: _builtins.str
+    @_builtins.property
+    def snapshots(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The id of each snapshot in this repository, by its id in the job."""
+
+    def __init__(
+        self,
+        *,
+        job_id: _builtins.str = ...,
+        password: _builtins.str = ...,
+        snapshots: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "password", b"password", "snapshots", b"snapshots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepositoryGrant: _TypeAlias = RepositoryGrant  # noqa: Y015
 
 @_typing.final
 class VolumeJob(_message.Message):
@@ -431,6 +572,7 @@ class VolumeJobStatus(_message.Message):
     OVER_PAUSE_LIMIT_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
     MODIFIED_MS_FIELD_NUMBER: _builtins.int
+    USES_GATEWAY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     done: _builtins.bool
     error: _builtins.str
@@ -443,6 +585,8 @@ class VolumeJobStatus(_message.Message):
     """SaveVolumes has failed because the pause would exceed its limit."""
     modified_ms: _builtins.int
     """The result of RetireVolume: the time of the last change in the directory, by the node's clock."""
+    uses_gateway: _builtins.bool
+    """The job waits for the backup gateway, or has used it."""
     @_builtins.property
     def saved(self) -> Global___SaveResult:
         """The result of SaveVolumes."""
@@ -463,10 +607,11 @@ class VolumeJobStatus(_message.Message):
         over_pause_limit: _builtins.bool = ...,
         unreadable: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         modified_ms: _builtins.int = ...,
+        uses_gateway: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["saved", b"saved"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable", "uses_gateway", b"uses_gateway"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

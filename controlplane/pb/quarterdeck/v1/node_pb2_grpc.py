@@ -152,6 +152,11 @@ class AgentStub:
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsRequest.SerializeToString,
                 response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsResponse.FromString,
                 _registered_method=True)
+        self.RelayRepository = channel.stream_stream(
+                '/quarterdeck.v1.Agent/RelayRepository',
+                request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.RepositoryAnswer.SerializeToString,
+                response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.RepositoryRequest.FromString,
+                _registered_method=True)
         self.Image = channel.unary_stream(
                 '/quarterdeck.v1.Agent/Image',
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageRequest.SerializeToString,
@@ -217,6 +222,13 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RelayRepository(self, request_iterator, context):
+        """Hands one request of a job's restic to the backup gateway, which is the caller, and takes the answer.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Image(self, request, context):
         """Streams a part of an image. Other nodes call it while they cannot reach the image's registry.
         """
@@ -268,6 +280,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.RunVolumeJobs,
                     request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsRequest.FromString,
                     response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsResponse.SerializeToString,
+            ),
+            'RelayRepository': grpc.stream_stream_rpc_method_handler(
+                    servicer.RelayRepository,
+                    request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.RepositoryAnswer.FromString,
+                    response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.RepositoryRequest.SerializeToString,
             ),
             'Image': grpc.unary_stream_rpc_method_handler(
                     servicer.Image,
@@ -470,6 +487,33 @@ class Agent:
             '/quarterdeck.v1.Agent/RunVolumeJobs',
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsRequest.SerializeToString,
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RelayRepository(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/quarterdeck.v1.Agent/RelayRepository',
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.RepositoryAnswer.SerializeToString,
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.RepositoryRequest.FromString,
             options,
             channel_credentials,
             insecure,

@@ -92,6 +92,8 @@ class AgentStub:
     """Removes a persistent volume with its data, if it exists."""
     RunVolumeJobs: _grpc.UnaryUnaryMultiCallable[_backup_pb2.VolumeJobsRequest, _backup_pb2.VolumeJobsResponse]
     """Starts and cancels backups and restores of volumes, and reports their progress."""
+    RelayRepository: _grpc.StreamStreamMultiCallable[_backup_pb2.RepositoryAnswer, _backup_pb2.RepositoryRequest]
+    """Hands one request of a job's restic to the backup gateway, which is the caller, and takes the answer."""
     Image: _grpc.UnaryStreamMultiCallable[_node_pb2.ImageRequest, _node_pb2.ImageChunk]
     """Streams a part of an image. Other nodes call it while they cannot reach the image's registry."""
     Identify: _grpc.UnaryUnaryMultiCallable[_node_pb2.IdentifyRequest, _node_pb2.IdentifyResponse]
@@ -116,6 +118,8 @@ class AgentAsyncStub(AgentStub):
     """Removes a persistent volume with its data, if it exists."""
     RunVolumeJobs: _aio.UnaryUnaryMultiCallable[_backup_pb2.VolumeJobsRequest, _backup_pb2.VolumeJobsResponse]  # type: ignore[assignment]
     """Starts and cancels backups and restores of volumes, and reports their progress."""
+    RelayRepository: _aio.StreamStreamMultiCallable[_backup_pb2.RepositoryAnswer, _backup_pb2.RepositoryRequest]  # type: ignore[assignment]
+    """Hands one request of a job's restic to the backup gateway, which is the caller, and takes the answer."""
     Image: _aio.UnaryStreamMultiCallable[_node_pb2.ImageRequest, _node_pb2.ImageChunk]  # type: ignore[assignment]
     """Streams a part of an image. Other nodes call it while they cannot reach the image's registry."""
     Identify: _aio.UnaryUnaryMultiCallable[_node_pb2.IdentifyRequest, _node_pb2.IdentifyResponse]  # type: ignore[assignment]
@@ -179,6 +183,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.VolumeJobsResponse, _abc.Awaitable[_backup_pb2.VolumeJobsResponse]]:
         """Starts and cancels backups and restores of volumes, and reports their progress."""
+
+    @_abc_1.abstractmethod
+    def RelayRepository(
+        self,
+        request_iterator: _MaybeAsyncIterator[_backup_pb2.RepositoryAnswer],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_backup_pb2.RepositoryRequest], _abc.AsyncIterator[_backup_pb2.RepositoryRequest]]:
+        """Hands one request of a job's restic to the backup gateway, which is the caller, and takes the answer."""
 
     @_abc_1.abstractmethod
     def Image(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -35,7 +36,14 @@ from controlplane.kube.backups import (
     order_of,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
-from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume, VolumeJob, VolumeJobsResponse, VolumeJobStatus
+from controlplane.pb.quarterdeck.v1.backup_pb2 import (
+    SavedVolume,
+    SaveResult,
+    VolumeJob,
+    VolumeJobsRequest,
+    VolumeJobsResponse,
+    VolumeJobStatus,
+)
 from tests.sim.volumes.place import Place
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
@@ -67,7 +75,19 @@ class BackupRig:
         self.saves = 0
         self.failing: set[str] = set()
         self.fenced: dict[str, list[str]] = {}
+        self.requests: list[VolumeJobsRequest] = []
+        #: Changes the status of each backup, as a stolen node could.
+        self.forge: Callable[[VolumeJobStatus], object] = lambda _: None
         self._results: dict[str, VolumeJobStatus] = {}
+
+    def open_gateway(self, _settings: BackupSettings) -> Any:
+        async def ask(node: Node, jobs: Sequence[VolumeJob]) -> list[VolumeJobStatus]:
+            if not node.metadata.name:
+                return [self._run("", job) for job in jobs]
+            made = {job.id: [SavedVolume(snapshot=one) for one in self.place.made[job.id]] for job in jobs}
+            return [VolumeJobStatus(id=key, saved=SaveResult(volumes=volumes)) for key, volumes in made.items()]
+
+        return SimpleNamespace(ask=ask, close=lambda: None)
 
     async def ask(self, node: Node, method: str, request: Any, *, timeout_s: float) -> Any:
         if method != "RunVolumeJobs":
@@ -77,6 +97,7 @@ class BackupRig:
         if name in self.f.silent:
             raise UnavailableError(Code.UNAVAILABLE, "the agent does not answer")
         self.fenced[name] = list(request.fenced_handles)
+        self.requests.append(request)
         for job in request.jobs:
             if job.id not in self._results:
                 self._results[job.id] = self._run(name, job)
@@ -85,12 +106,15 @@ class BackupRig:
 
     def _run(self, node: str, job: VolumeJob) -> VolumeJobStatus:
         status = VolumeJobStatus(id=job.id, done=True, error="broken" if job.WhichOneof("kind") in self.failing else "")
+        status.uses_gateway = True
         if job.HasField("save"):  # like a failing hook, a failure leaves a snapshot
             self.saves += 1
             status.over_pause_limit = "pause" in self.failing
             snapshot, handle = f"{len(self._results):08}", job.save.handles[0]
             self.snapshots[snapshot], status.saved.time_ms = self.files.get(handle, ""), self.f.clock.wall_ms()
             status.saved.volumes.append(SavedVolume(snapshot=snapshot, handle=handle))
+            self.place.made[job.id].append(snapshot)
+            self.forge(status)
         elif job.HasField("restore") and not status.error:
             self.files[job.restore.handle] = self.snapshots[job.restore.source.snapshot]
             self.f.disks.there[job.restore.handle] = node
@@ -124,7 +148,9 @@ class BackupRig:
 async def database(**settings: Any) -> AsyncIterator[BackupRig]:
     """A database with the content "monday", and its first backup."""
     rig = BackupRig()
-    async with fleet(2, more=[lambda env: BackupController(env, rig, lambda: "c1", rig.place.open)]) as rig.f:
+    async with fleet(
+        2, more=[lambda env: BackupController(env, rig, lambda: "c1", rig.open_gateway, rig.place.open)]
+    ) as rig.f:
         for definition in stored.definitions():
             await rig.f.client.apply(definition)
         await rig.f.apply(DATABASE)
@@ -209,6 +235,55 @@ async def test_the_snapshots_of_failed_backups_are_deleted() -> None:
         assert len(rig.snapshots) == 2
         await rig.f.pass_time(10)
         assert rig.snapshots.keys() == {one.snapshot for one in await rig.backups()}
+
+
+async def test_agents_get_no_credentials_and_no_job_on_the_whole_repository() -> None:
+    secrets = {"key": "the-secret", "environment": {"AWS_SECRET_ACCESS_KEY": "the-bucket"}}
+    async with database(place="s3://backups/site", **secrets) as rig:
+        await stored.write_status(rig.f.client, "requests", BackupRequests(trial=1))
+        await rig.order(backup=(await rig.backups())[0].name)
+        assert (await rig.status()).volumes_trial.request == 1
+        assert not any(request.HasField("repository") for request in rig.requests)
+        assert {job.WhichOneof("kind") for request in rig.requests for job in request.jobs} == {"save", "restore"}
+
+
+@pytest.mark.parametrize("as_what", ["result", "draft", "remains of a failure"])
+async def test_a_node_cannot_claim_or_delete_a_snapshot_that_its_job_has_not_made(as_what: str) -> None:
+    def forge(status: VolumeJobStatus) -> None:
+        if as_what == "draft":
+            status.saved.draft = "ofothers"
+        else:
+            status.saved.volumes[0].snapshot = "ofothers"
+            status.error = "" if as_what == "result" else "broken"
+
+    async with database(every_s=20) as rig:
+        rig.snapshots["ofothers"] = "the files of another volume"
+        rig.forge = forge
+        await rig.f.pass_time(35)
+        assert rig.saves == 2
+        assert "ofothers" in rig.snapshots
+        assert "ofothers" not in {one.snapshot for one in await rig.backups()}
+
+
+@pytest.mark.parametrize("wrong_ms", [-48 * HOUR_MS, 48 * HOUR_MS])
+async def test_a_node_cannot_displace_or_prevent_backups_with_wrong_times(wrong_ms: int) -> None:
+    def forge(status: VolumeJobStatus) -> None:
+        status.saved.time_ms += wrong_ms
+
+    async with database(every_s=10) as rig:
+        rig.forge = forge
+        began_ms = rig.f.clock.wall_ms()
+        await rig.f.pass_time(24)
+        assert rig.saves == 3
+        assert [began_ms < one.time_ms <= rig.f.clock.wall_ms() for one in await rig.backups()] == [False, True, True]
+
+
+async def test_the_failure_of_an_agent_of_release_0_9_asks_for_an_upgrade() -> None:
+    async with database(every_s=5) as rig:
+        rig.failing = {"save"}
+        rig.forge = lambda status: status.ClearField("uses_gateway")
+        await rig.f.pass_time(7)
+        assert "too old; upgrade it" in (await rig.status()).volumes.failures["default/data-db-0"]
 
 
 async def test_old_backups_expire_and_a_claim_can_opt_out() -> None:
