@@ -44,7 +44,8 @@ async def wait_for_starts(site: DrillSite, node: str, count: int) -> None:
 @pytest.mark.parametrize("version", sorted(path.parent.name for path in GOLDEN.glob("*/place.key")))
 async def test_the_place_of_an_earlier_release_is_restored_and_used_again(site: DrillSite, version: str) -> None:
     shutil.copytree(GOLDEN / version / "place", site.folder / "place")
-    output = await site.found("n1", "--restore", "place", "--key-file", str(GOLDEN / version / "place.key"))
+    secret = str(GOLDEN / version / "place.key")
+    output = await site.found("n1", "--restore", "place", "--key-file", secret, "--old-access=keep")
     assert "its certificates stay valid" in output
     assert (site.folder / "n1/pki/ca.crt").read_text() == (GOLDEN / version / "place-ca.crt").read_text()
     await site.join("n2")
