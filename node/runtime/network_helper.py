@@ -193,19 +193,16 @@ def sysctl_path(name: str) -> str:
     return f"/proc/sys/{path}" if _OF_NAMESPACES.fullmatch(path) else ""
 
 
-def set_sysctls(sysctls: Mapping[str, str]) -> list[str]:
-    """Set the sysctls of a pod's network, and return the problems. The calling thread must be in its namespace."""
-    problems = []
+def set_sysctls(sysctls: Mapping[str, str]) -> None:
+    """Set the sysctls of a pod's network. The calling thread must be in its namespace. Raises OSError."""
     for name, value in sysctls.items():
-        if not (path := sysctl_path(name)):
-            problems.append(f"{name}: it applies to the whole machine")
-            continue
         try:
+            if not (path := sysctl_path(name)):
+                raise OSError(errno.EPERM, "it applies to the whole machine")
             if name.startswith("net"):  # the pod's first container sets those of IPC
                 Path(path).write_text(value)
         except OSError as error:
-            problems.append(f"{name}: {error.strerror}")
-    return problems
+            raise OSError(error.errno, error.strerror, f"cannot set the sysctl {name}") from error
 
 
 def _join(network: int, *, user: bool) -> None:
@@ -740,7 +737,7 @@ class _Network:
         self.device = self._thread.submit(_make_device, address).result()
         self.shows_clients = self._thread.submit(_route_answers_to_clients).result()
         sysctls = {} if joined else json.loads(os.environ.get("QD_SYSCTLS", "{}"))
-        self.sysctl_problems = self._thread.submit(set_sysctls, sysctls).result()
+        self._thread.submit(set_sysctls, sysctls).result()
         self._sockets = self._thread.submit(socket.socket, socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG).result()
 
     def _enter(self, joined: int) -> None:
@@ -809,8 +806,6 @@ async def _serve(network: _Network, status: int) -> None:
     from_pod.is_checking = False
     network.ports()  # if the kernel cannot list ports, fail before the network is reported as ready
     say(str(network.thread_id))
-    if network.sysctl_problems:
-        say(f"ignored sysctls: {'; '.join(network.sysctl_problems)}")
     pause, idle_at, seen_at = _LOOK_S, loop.time(), loop.time()
     while True:
         changed = to_pod.follow(network.ports())

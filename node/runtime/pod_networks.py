@@ -126,7 +126,7 @@ class PodNetworks:
         except OSError as error:
             advice = "; the agent's user must be allowed to open this device" if "/dev/net/tun" in str(error) else ""
             self.why_none = f"{error}{advice}"
-            log.warning("event=no-pod-networks why=%r: pods with images share the host's network", self.why_none)
+            log.warning("event=no-pod-networks why=%r: pods with images start only with hostNetwork", self.why_none)
             return self.why_none
         log.info("event=pod-networks: each pod with images has a network of its own")
         return ""

@@ -478,7 +478,7 @@ class ProcessRuntime:
 
     async def _start(self, run: ContainerRun, config: ContainerConfig) -> None:
         uid = run.record.pod_uid
-        network = self._routed.path(uid, config.tell)
+        network = self._routed.path(uid)
         if not network and run.root is not None:
             network = await self._networks.path(uid, config.tell)
         if not network and has_own_network(config.pod) and (why := self._networks.why_none):

@@ -29,7 +29,7 @@ from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.plan import POD_LINKS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
-from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerRuntimeError, SandboxConfig, Tell
+from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerRuntimeError, SandboxConfig
 from node.runtime.network_helper import set_sysctls
 from node.runtime.pod_networks import open_network
 from node.runtime.pod_sockets import THIS_NETWORK, in_new_thread
@@ -78,8 +78,6 @@ class RoutedNetworks:
         self._routing = routing
         #: The descriptor of each pod's namespace.
         self._namespaces: dict[str, int] = {}
-        #: The problems of networks that had no container yet.
-        self._untold: dict[str, str] = {}
         #: The pods whose new network still waits for the NetworkPolicies.
         self._unfiltered: set[str] = set()
         #: The pods that an earlier agent has started in another network.
@@ -128,16 +126,13 @@ class RoutedNetworks:
         self._unfiltered.discard(uid)
         return True
 
-    def path(self, uid: str, tell: Tell) -> str:
+    def path(self, uid: str) -> str:
         """Return the file of the pod's network namespace, which a process can join. Empty if the pod has no routed
-        network. ``tell`` adds an event to the pod."""
-        if problem := self._untold.pop(uid, ""):
-            tell("Warning", "NetworkProblem", problem)
+        network."""
         return _file_of(self._namespaces[uid]) if uid in self._namespaces else ""
 
     def remove(self, uid: str) -> None:
         """Remove the network of a pod whose programs have ended."""
-        self._untold.pop(uid, None)
         self._unfiltered.discard(uid)
         self._elsewhere.discard(uid)
         if uid in self._namespaces:
@@ -174,8 +169,7 @@ class RoutedNetworks:
             _connect(namespace, address, routing)
             _call("setns", namespace, _NEWNET)
             _configure(address, routing)
-            if problems := set_sysctls(sysctls):
-                self._untold[uid] = f"ignored sysctls: {'; '.join(problems)}"
+            set_sysctls(sysctls)
             self._layout.routed_network(uid).touch()
             self._namespaces[uid] = namespace
         except BaseException:

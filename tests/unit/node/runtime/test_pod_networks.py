@@ -187,14 +187,13 @@ async def test_one_event_says_which_port_is_not_reachable_yet(host: Host) -> Non
     assert [reason for _, reason, _ in host.events].count("NetworkProblem") == 1
 
 
-async def test_pods_share_the_network_of_a_host_that_allows_no_other(
+async def test_a_pod_does_not_start_on_a_host_that_cannot_give_it_a_network(
     host: Host, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(pod_networks, "_HELPER", Path("/absent.py"))
-    info = await host.run(FIRST, "sleep 300")
-    assert network_of(info.pid) == network_of(os.getpid())
+    with pytest.raises(ContainerRuntimeError, match=r"cannot enforce spec\.hostNetwork: false.*its process has ended"):
+        await host.run(FIRST, "sleep 300")
     assert "event=no-pod-networks" in caplog.text
-    assert ("Warning", "NetworkProblem", "The pod shares the ports of its host: its process has ended") in host.events
 
 
 async def test_a_pod_may_ask_for_the_network_of_the_host(host: Host) -> None:
@@ -371,16 +370,21 @@ async def test_a_connection_lasts_until_a_slow_reader_has_read_everything() -> N
 
 
 async def test_the_containers_and_commands_of_a_pod_share_its_sysctls(host: Host) -> None:
-    host.sysctls = {"net.ipv4.tcp_fin_timeout": "17", "kernel/shmmni": "1234", "net.ipv4.missing": "1"}
+    host.sysctls = {"net.ipv4.tcp_fin_timeout": "17", "kernel/shmmni": "1234"}
     script = "cat /proc/sys/net/ipv4/tcp_fin_timeout; busybox readlink /proc/self/ns/ipc"
     info = await host.run(FIRST, "sleep 300")
     own_ipc = os.readlink(f"/proc/{info.pid}/ns/ipc")
     assert own_ipc != os.readlink("/proc/self/ns/ipc")
     done = await host.runtime.exec_sync(info.id, ["sh", "-c", script], 60)
     assert done.output == await host.prints(FIRST, script) == f"17\n{own_ipc}\n"
-    await eventually(lambda: any("net.ipv4.missing: No such file" in message for *_, message in host.events))
     if host.kind == "mount":  # in a user namespace, older kernels refuse this sysctl
         assert await host.prints(FIRST, "cat /proc/sys/kernel/shmmni") == "1234\n"
+
+
+async def test_a_pod_does_not_start_without_a_sysctl_of_its_network(host: Host) -> None:
+    host.sysctls = {"net.ipv4.missing": "1"}
+    with pytest.raises(ContainerRuntimeError, match=r"cannot set the sysctl net\.ipv4\.missing: No such file"):
+        await host.run(FIRST, "sleep 300")
 
 
 @pytest.mark.parametrize("name", ["vm.swappiness", "kernel.hostname", "net./../kernel/hostname", "net", "kernel.shm/x"])

@@ -145,13 +145,10 @@ async def test_a_policy_sees_the_pod_in_both_directions(machine: Machine) -> Non
 
 
 async def test_a_pod_has_eth0_its_sysctls_and_the_nodes_dns_but_its_own_localhost(machine: Machine) -> None:
-    sysctls = [Sysctl(name="net.ipv4.tcp_fin_timeout", value="17"), Sysctl(name="vm.swappiness", value="1")]
+    sysctls = [Sysctl(name="net.ipv4.tcp_fin_timeout", value="17")]
     pod = await machine.run("web", "sleep 600", securityContext={"sysctls": sysctls})
     assert "mtu 1400" in await machine.ask(pod, "busybox ip link show eth0")
     assert await machine.ask(pod, "cat /proc/sys/net/ipv4/tcp_fin_timeout") == "17\n"
-    assert machine.events == [
-        ("Warning", "NetworkProblem", "ignored sysctls: vm.swappiness: it applies to the whole machine")
-    ]
     async with echo("127.32.0.9") as dns, echo("127.0.0.1") as local:
         assert await machine.ask(pod, f"echo from | busybox nc 127.32.0.9 {dns}") == f"from {PODS['web']}\n"
         assert "refused" in await machine.ask(pod, f"echo from | busybox nc 127.0.0.1 {local}")
