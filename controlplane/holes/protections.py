@@ -52,25 +52,24 @@ def _refused(source: PodSource, lacking: Collection[Protection]) -> Iterator[Rel
 
 
 def _with_unsafe_sysctls(source: PodSource) -> Iterator[Reliance]:
+    """This gives no grant, because the stored state does not show the agents' flags."""
     if names := unsafe_sysctls(source.spec):
-        effect = f"new pods will be rejected unless the agents have --allowed-unsafe-sysctls={','.join(names)}"
-        if len(names) == len(source.spec.securityContext.sysctls):
-            yield _with_removal(source, effect, [("spec", "securityContext", "sysctls")])
-        else:
-            yield Reliance(str(source), effect)
+        command = f"qd server --node-arg=--allowed-unsafe-sysctls={','.join(names)}"
+        yield Reliance(str(source), f"new pods will be rejected unless their machines allow the sysctls: {command}")
 
 
 def _with_new_storage_limits(source: PodSource) -> Iterator[Reliance]:
-    """The limit of an init container that ends matters only if it becomes the limit of the whole pod."""
+    """The limit of an init container that ends matters only if it becomes the limit of the whole pod. This gives no
+    grant, because most clusters of 0.8.0 and later enforce these limits already."""
     is_limited = any(_STORAGE in one.resources.limits for one in source.spec.containers)
-    names = {
-        ("spec", "initContainers", index, "resources", "limits", _STORAGE): one.name
-        for index, one in enumerate(source.spec.initContainers)
+    names = [
+        one.name
+        for one in source.spec.initContainers
         if _STORAGE in one.resources.limits and (one.restartPolicy == "Always" or not is_limited)
-    }
+    ]
     if names:
-        effect = f"its pods will be evicted if they exceed the {_STORAGE} limit of {', '.join(names.values())}"
-        yield _with_removal(source, effect, list(names))
+        effect = f"its pods will be evicted if they exceed the {_STORAGE} limit of {', '.join(names)}"
+        yield Reliance(str(source), f"{effect}; raise that limit if it is too low")
 
 
 def _with_devices(source: PodSource) -> Iterator[Reliance]:

@@ -44,8 +44,6 @@ def with_host_path(path, **context):
             deployment(containers=[{"image": "host", "securityContext": {"readOnlyRootFilesystem": True}}]),
             ["/spec/containers/0/securityContext/readOnlyRootFilesystem"],
         ),
-        (deployment(securityContext={"sysctls": [UNSAFE]}), ["/spec/securityContext/sysctls"]),
-        (deployment(initContainers=[LIMITED]), ["/spec/initContainers/0/resources/limits/ephemeral-storage"]),
     ],
 )
 def test_the_grant_removes_the_fields_from_the_template(workload, removed):
@@ -63,6 +61,7 @@ def test_the_grant_removes_the_fields_from_the_template(workload, removed):
             "--allowed-unsafe-sysctls=net.core.somaxconn",
         ),
         (with_host_path("/dev/ttyUSB0"), "securityContext.privileged"),
+        (deployment(initContainers=[LIMITED]), "raise that limit"),
     ],
 )
 def test_without_a_grant_the_owner_is_told_what_to_do(obj, advice):
