@@ -69,7 +69,8 @@ _QUIET_S = 0.3
 _READERS = frozenset(("organizationName", group) for group in (ADMINS, MEMBERS, METRICS_READERS))
 #: Matches the series that name an object in a namespace, a FlowSchema, a webhook or a custom kind.
 _NAMES_OBJECT = re.compile(
-    rb'namespace="[^"]|flow_schema="|^apiserver_admission_webhook_|group="[^".]*\.[^"]*(?<!\.k8s\.io)"'
+    rb'namespace="[^"]|flow_schema="|priority_level="|^apiserver_admission_webhook_'
+    rb'|group="[^".]*\.[^"]*(?<!\.k8s\.io)"|resource="[^".]*\.[^".]*\.[^"]*(?<!\.k8s\.io)"'
 )
 _HIDDEN = b"# Series that name objects are omitted: they need the certificate that `qd prometheus` configures.\n"
 
