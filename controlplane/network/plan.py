@@ -310,7 +310,8 @@ def _relayed_sources(plan: NetworkPlan) -> str:
         return ""
     clients = islice(plan.pods.hosts(), 1 if plan.kernel_proxy else 2 ** (32 - _NODE_BITS))
     sources = ", ".join(f"{int(ip) >> 16:x}:{int(ip) & 0xFFFF:x} : {ip}" for ip in clients)
-    relayed = f"fib saddr type local ip daddr {plan.cluster} ip daddr != {plan.pods}"
+    own = f"{plan.uplink.address.ip}, {plan.pods.network_address}"
+    relayed = f"ip saddr {{ {own} }} ip daddr {plan.cluster} ip daddr != {plan.pods}"
     return f"    {relayed} snat to meta priority map {{ {sources} }}\n"
 
 
