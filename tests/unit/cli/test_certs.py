@@ -188,7 +188,7 @@ def test_the_certificates_of_a_machine_are_found_from_any_folder(
 ) -> None:
     """Regression: outside the data folder, `qd certs show` advised to create a second authority."""
     machine = tmp_path / "machine"
-    monkeypatch.setattr("controlplane.cli.certs.default_folder", lambda: machine)
+    monkeypatch.setattr("controlplane.machine.settings.default_folder", lambda: machine)
     monkeypatch.chdir(tmp_path)
     for words in (["show"], ["issue", "user", "alice"]):
         assert "/var/lib/quarterdeck" in CliRunner().invoke(cli, ["certs", *words]).output
