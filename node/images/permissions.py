@@ -20,6 +20,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import despite_cancellation
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.archive import get
@@ -64,7 +65,7 @@ class ImagePermissions:
         #: By repository: the UIDs and the namespaces of the pods that an earlier release has run.
         self._earlier: dict[str, list[str]] = {}
         self.guarded: set[str] = set()
-        #: The UIDs of pods, each with an image that the pod was given. It keeps it if its Secret changes.
+        #: The UIDs of pods, each with an image that the pod was given. A pod keeps the image if its Secret changes.
         self._given: dict[tuple[str, str], None] = {}
         self._saving = asyncio.Lock()
 
@@ -119,7 +120,7 @@ class ImagePermissions:
             del self._given[next(iter(self._given))]
 
     async def mark(self, image: str, marks: Collection[str]) -> None:
-        """Add marks to an image. Without any, it is only known to be private. Raises OSError."""
+        """Add marks to an image. With no marks, record only that the image is private. Raises OSError."""
         before = self._marks.get(image)
         if before is not None and set(marks) <= set(before):
             return
@@ -144,7 +145,8 @@ class ImagePermissions:
     async def _save(self) -> None:
         async with self._saving:
             stored = {"images": dict(self._marks), "earlier": self._earlier, "guarded": sorted(self.guarded)}
-            await asyncio.to_thread(write_json, self._path, stored, durable=True)
+            # A thread that outlasted the lock could replace newer records.
+            await despite_cancellation(asyncio.to_thread(write_json, self._path, stored, durable=True))
 
 
 async def fingerprints(repository: str, credentials: Sequence[cri.AuthConfig]) -> list[str]:

@@ -63,6 +63,7 @@ class Images:
         self._used_s: dict[str, float] = {}
         #: Names of images that are being pulled or searched for a container.
         self._awaited: list[str] = []
+        self._ended_searches = 0
 
     async def load(self) -> None:
         """Read who may use each image. Images that an earlier release may have pulled are guarded. Raises CriError and
@@ -117,6 +118,7 @@ class Images:
             return await self._ensure(uid, image, policy, secrets, sandbox, tell)
         finally:
             self._awaited.remove(name)
+            self._ended_searches += 1
 
     async def _ensure(
         self, uid: str, image: str, policy: str, secrets: Sequence[bytes], sandbox: cri.PodSandboxConfig, tell: Tell
@@ -200,11 +202,10 @@ class Images:
             raise NotPulledError(str(error), is_unreachable=is_unreachable) from error
 
     async def collect(self, total_bytes: int, free_bytes: int) -> None:
-        """Remove unused images if their disk is full."""
+        """Remove unused images if their disk is full. Raises CriError and OSError."""
         client = self._client
+        ended_before = self._ended_searches
         images = await self._list()
-        if not self._awaited:  # otherwise a pull may have ended since the list
-            await self._permissions.keep_only({one.id for one in images}, {*chain(*map(_repositories_of, images))})
         containers = (await client.call(client.runtime.ListContainers, cri.ListContainersRequest())).containers
         now_s = self._clock.monotonic()
         in_use = {one.image_ref for one in containers} | {one.image.image for one in containers}
@@ -222,6 +223,9 @@ class Images:
                 log.info("event=image-removed image=%s bytes=%d", (*image.repo_tags, image.id)[0], image.size)
             except CriError as error:
                 log.warning("event=image-kept image=%s why=%s", image.id, error)
+        # This write comes last, because it fails on a full disk. The list lacks the images of pulls that overlap it.
+        if not self._awaited and self._ended_searches == ended_before:
+            await self._permissions.keep_only(there, {*chain(*map(_repositories_of, images))})
 
     def _is_needed(self, name: str) -> bool:
         """Return whether pods need an image. This includes images that were imported by hand, because they cannot be
