@@ -33,7 +33,9 @@ def link_to_memory(link: Path) -> None:
     target = _place(folder, link)
     with suppress(FileNotFoundError):
         shutil.rmtree(target)
-    target.mkdir(parents=True)
+    while not target.is_dir():
+        with suppress(FileNotFoundError):  # free_below in another thread or process has removed an empty parent
+            target.mkdir(parents=True)
     link.unlink(missing_ok=True)
     link.symlink_to(target)
 

@@ -136,3 +136,21 @@ def test_the_environment_of_an_earlier_release_moves_to_memory_until_its_run_end
         assert volumes.on_disk() == []
     save_record(layout, memory, replace(record, finished_at_ms=2))
     assert volumes.on_disk() == list(layout.environments(uid).iterdir()) == []
+
+
+def test_a_link_is_made_while_the_memory_of_another_pod_is_freed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another thread or agent removed an empty parent that had just been created, and the container did not start."""
+    monkeypatch.setattr(memory_links, "_own_folders", lambda: [tmp_path / "memory"])
+    mkdir, others = os.mkdir, [tmp_path / "other"]
+
+    def mkdir_and_free(path: Path, mode: int) -> None:
+        mkdir(path, mode)
+        if path.name == tmp_path.name and others:
+            memory_links.free_below(others.pop())
+
+    monkeypatch.setattr(os, "mkdir", mkdir_and_free)
+    memory_links.link_to_memory(tmp_path / "link")
+    assert others == []
+    assert memory_links.leads_to_memory(tmp_path / "link")
