@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -85,12 +86,19 @@ def fields_below(message: Descriptor) -> Iterator[str]:
             yield from fields_below(inner)
 
 
+def names_used_by(module: Path) -> set[object]:
+    """Return the attributes and the whole strings of a module. A comment or a message does not implement a field."""
+    parts = list(ast.walk(ast.parse(module.read_text())))
+    attributes = {one.attr for one in parts if isinstance(one, ast.Attribute)}
+    return {*attributes, *(one.value for one in parts if isinstance(one, ast.Constant))}
+
+
 def test_every_field_is_implemented_refused_or_harmless() -> None:
     fields = {name for spec in (ServiceSpec, IngressSpec, IngressClassSpec) for name in fields_below(spec.DESCRIPTOR)}
     assert fields == {*HARMLESS, *" ".join(HANDLED.values()).split()}
     for path, names in HANDLED.items():
-        source = (ROOT / path).read_text()
-        assert [name for name in names.split() if name.partition(".")[2] not in source] == [], path
+        used = names_used_by(ROOT / path)
+        assert [name for name in names.split() if name.partition(".")[2] not in used] == [], path
 
 
 def balanced(*annotations: str) -> Service:
