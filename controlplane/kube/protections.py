@@ -57,8 +57,8 @@ _CONFINING: Final = ("RuntimeDefault", "Localhost")
 #: The SELinux labels of every container, and the type that lifts its confinement. A level is absent: runtimes give each
 #: container a level of its own, so naming one only lets pods share files. Kubernetes' conformance tests name levels.
 _USUAL_LABELS: Final = {"user": ("", "system_u"), "role": ("", "system_r"), "type": ("", "container_t", "spc_t")}
-#: The prefix of the volume with the token that admission adds to every pod.
-_GIVEN: Final = "kube-api-access-"
+#: Admission adds such a volume to every pod.
+_API_ACCESS_PREFIX: Final = "kube-api-access-"
 #: Every agent that declares its protections has this feature. Each protection is a part of it, after a slash.
 _FEATURE: Final = "Enforces"
 _NAMESPACES: Final = "root or user namespaces (`qd doctor` on the node says how to allow them)"
@@ -140,9 +140,9 @@ def lacked_by(node: Node) -> list[Protection]:
     return [one for one in Protection if one not in enforced]
 
 
-def refusal_on(node: Node, annotations: Mapping[str, str], spec: PodSpec) -> str:
+def refusal_on(node: Node, demands: Iterable[ProtectionDemand]) -> str:
     """Return the ``refusal`` of a demand that the agent of a node cannot meet, or an empty string."""
-    refused = unmet(demands_of(annotations, spec), lacked_by(node)) if runs_our_agent(node) else []
+    refused = unmet(demands, lacked_by(node)) if runs_our_agent(node) else []
     return refused[0].refusal if refused else ""
 
 
@@ -223,7 +223,7 @@ def _of_container(spec: PodSpec, container: _AnyContainer, path: FieldPath) -> I
             yield from _of_host_image(context, inside)
     for index, mount in enumerate(container.volumeMounts):
         inside = (*path, "volumeMounts", index)
-        if is_host_image and mount.readOnly and not mount.name.startswith(_GIVEN):
+        if is_host_image and mount.readOnly and not mount.name.startswith(_API_ACCESS_PREFIX):
             yield ProtectionDemand(Protection.MOUNTS, (*inside, "readOnly"))
         if mount.recursiveReadOnly == "Enabled":
             needed = Protection.KUBELET if spec.runtimeClassName else Protection.RECURSIVE_MOUNTS
@@ -278,11 +278,13 @@ def _annotated(value: str) -> SeccompProfile:
 
 
 def seccomp_profile(annotations: Mapping[str, str], spec: PodSpec, container: Container) -> SeccompProfile:
-    """Return the seccomp profile of a container. Unlike a kubelet, agents still follow the deprecated annotations."""
+    """Return the seccomp profile of a container. Unlike a kubelet, agents still follow the deprecated annotations.
+    An annotation never lifts the profile of a field, because Pod Security reads only the fields."""
+    annotated = _annotated(annotations.get(SECCOMP_PREFIX + container.name, ""))
     profiles = (
         container.securityContext.seccompProfile,
-        _annotated(annotations.get(SECCOMP_PREFIX + container.name, "")),
-        spec.securityContext.seccompProfile,
+        annotated if annotated.type in _CONFINING else spec.securityContext.seccompProfile,
+        annotated,
         _annotated(annotations.get(SECCOMP_OF_POD, "")),
     )
     return next((one for one in profiles if one.type), SeccompProfile())

@@ -20,7 +20,7 @@ from controlplane.kube.encoding.presence import same
 from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, queue_key
-from controlplane.kube.protections import refusal_on
+from controlplane.kube.protections import demands_of, refusal_on
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -137,11 +137,10 @@ class DaemonSetController(Controller):
             why = f"Nodes with Quarterdeck's agent get no pod, because it does not support {field}"
             self.env.events.event(daemon_set, "Warning", "FailedPlacement", why)
         template = daemon_set.spec.template
+        demands = list(demands_of(template.metadata.annotations, template.spec))
         for node in self._nodes.list():
-            if selects_node(template.spec, node) and (
-                why := refusal_on(node, template.metadata.annotations, template.spec)
-            ):
-                message = f"Node {node.metadata.name} gets no pod, because it cannot enforce {why}"
+            if (why := refusal_on(node, demands)) and selects_node(template.spec, node):
+                message = f"Node {node.metadata.name} gets no new pod, because it cannot enforce {why}"
                 self.env.events.event(daemon_set, "Warning", "FailedPlacement", message)
                 return
 

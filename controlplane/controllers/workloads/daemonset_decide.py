@@ -6,9 +6,8 @@ pod still occupies its node, so its replacement is created only when that pod is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Final
 
 from controlplane.api.rules.apps import template_generation
@@ -21,7 +20,7 @@ from controlplane.kube.agent_support import is_old_agent, unsupported_by_old_age
 from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
-from controlplane.kube.protections import refusal_on
+from controlplane.kube.protections import demands_of, refusal_on
 from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, DaemonSetStatus
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodSpec
@@ -86,7 +85,7 @@ def node_of(pod: Pod) -> str:
     return ""
 
 
-def fits(spec: PodSpec, node: Node, annotations: Mapping[str, str] = MappingProxyType({})) -> tuple[bool, bool]:
+def fits(spec: PodSpec, node: Node) -> tuple[bool, bool]:
     """Whether a pod with this spec should run on the node, and whether an existing pod may stay there."""
     if spec.nodeName not in ("", node.metadata.name) or not selects_node(spec, node):
         return False, False
@@ -95,8 +94,7 @@ def fits(spec: PodSpec, node: Node, annotations: Mapping[str, str] = MappingProx
     if is_old_agent(node) and unsupported_by_old_agents(spec):
         return False, False
     refused = [t.effect for t in node.spec.taints if not tolerates(spec.tolerations, (t.key, t.value, t.effect))]
-    is_tolerated = not {"NoSchedule", "NoExecute"} & set(refused)
-    return is_tolerated and not refusal_on(node, annotations, spec), "NoExecute" not in refused
+    return not {"NoSchedule", "NoExecute"} & set(refused), "NoExecute" not in refused
 
 
 # -- decisions -------------------------------------------------------------------------------------------------------
@@ -162,6 +160,7 @@ def decide(
     template = PodSpec()
     template.CopyFrom(daemon_set.spec.template.spec)
     _tolerate(template)
+    demands = list(demands_of(daemon_set.spec.template.metadata.annotations, template))
     by_node: dict[str, list[Pod]] = {}
     for pod in pods:
         if not (pod_is_finished(pod) and pod.metadata.HasField("deletionTimestamp")):
@@ -191,8 +190,12 @@ def decide(
     for node in sorted(nodes, key=lambda one: one.metadata.name):
         yield
         here = sorted(by_node.pop(node.metadata.name, []), key=lambda pod: _seniority(pod, revision))
-        wanted, may_stay = fits(template, node, daemon_set.spec.template.metadata.annotations)
+        wanted, may_stay = fits(template, node)
         running = _tidy(step, here, now_s)
+        # A node that would refuse a new pod keeps its old one, and the rollout stays incomplete.
+        refuses = wanted and bool(refusal_on(node, demands))
+        if refuses:
+            wanted = bool(running)
         status.desiredNumberScheduled += wanted
         status.numberMisscheduled += bool(here) and not wanted
         if wanted and here:
@@ -204,7 +207,7 @@ def decide(
         if not may_stay:
             step.delete += running
             running = []
-        if wanted or here:
+        if (wanted or here) and not refuses:
             places.append(place := _Place(node.metadata.name, wanted, has_finished=any(map(pod_is_finished, here))))
             step.delete += _assign(place, running, revision, surges=surges)
             if wanted and not (running or place.has_finished or (here and not surges)):

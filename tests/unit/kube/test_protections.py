@@ -78,5 +78,16 @@ def test_the_profile_of_a_container_comes_before_that_of_its_pod_also_as_an_anno
         assert [(one.type, one.localhostProfile) for one in profiles] == [("Localhost", "own"), ("RuntimeDefault", "")]
 
 
+@pytest.mark.parametrize(("field", "expected"), [(DEFAULT, "RuntimeDefault"), (None, "Unconfined")])
+def test_a_seccomp_annotation_lifts_only_the_profile_of_another_annotation(field, expected):
+    """Pod Security reads only the fields, so a restricted pod could drop its filter with an annotation."""
+    spec = PodSpec(containers=[{"name": "a"}], securityContext={"seccompProfile": field})
+    annotations = {
+        "container.seccomp.security.alpha.kubernetes.io/a": "unconfined",
+        "seccomp.security.alpha.kubernetes.io/pod": "runtime/default",
+    }
+    assert seccomp_profile(annotations, spec, spec.containers[0]).type == expected
+
+
 def test_each_protection_has_its_own_feature():
     assert len({one.feature for one in Protection}) == len(Protection.__members__)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from controlplane.controllers.workloads.daemonset_decide import fits
 from controlplane.kube.agent_support import DECLARED_FEATURES
 from controlplane.kube.protections import Protection, declared
 from tests.unit.scheduler.agent_support_support import with_runtime
@@ -59,9 +58,3 @@ def test_a_runtime_class_prefers_containerd_but_is_scheduled_without_it():
         one.spec.runtimeClassName = "gvisor"
     assert where(table(agent("a"), agent("c", runtime="containerd://2.0.0")), *pods) == ["c"] * 3
     assert where(table(agent("a")), pods[0]) == ["a"]
-
-
-def test_a_daemon_set_creates_no_pod_that_the_node_refuses_but_keeps_a_running_one():
-    spec = with_own_users("p").spec
-    assert fits(spec, agent("a", Protection.OWN_USERS)) == (False, True)
-    assert fits(spec, agent("b")) == fits(spec, with_kubelet()) == (True, True)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.cooperative import run_cooperatively
-from controlplane.controllers.workloads.daemonset_decide import decide, new_pod
+from controlplane.controllers.workloads.daemonset_decide import DaemonStep, decide, new_pod
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from tests.unit.scheduler.agent_support_support import with_runtime
+from tests.unit.scheduler.mixed_nodes_support import with_kubelet
 
 NOW_S = 1_000
 SET = DaemonSet(metadata={"name": "log", "namespace": "default", "uid": "set"})
@@ -42,3 +44,25 @@ async def test_a_pod_of_a_removed_node_is_deleted_unless_it_is_terminating() -> 
     terminating = pod("3", "gone")
     terminating.metadata.deletionTimestamp.seconds = NOW_S
     assert await deleted(pod("1", "a"), pod("2", "gone"), terminating) == ["log-2"]
+
+
+async def step_with_bandwidth_limit(*pods: Pod) -> DaemonStep:
+    """The next step after a change of the template that the kubelet k can enforce, but not the agents a and b."""
+    limited = DaemonSet(metadata=SET.metadata)
+    limited.spec.template.metadata.annotations["kubernetes.io/egress-bandwidth"] = "1M"
+    limited.spec.updateStrategy.rollingUpdate.maxUnavailable.intVal = 3
+    nodes = [with_runtime("a"), with_runtime("b"), with_kubelet()]
+    parts = decide(limited, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
+    return await run_cooperatively(parts, ManualClock())
+
+
+async def test_a_node_gets_no_pod_whose_protections_it_lacks() -> None:
+    step = await step_with_bandwidth_limit()
+    assert (step.create, step.status.desiredNumberScheduled) == (["k"], 1)
+
+
+async def test_a_rollout_keeps_the_old_pod_of_a_node_that_would_refuse_the_new_one() -> None:
+    """The rollout deleted the pods of all such nodes, and then reported success."""
+    step = await step_with_bandwidth_limit(pod("1", "a", revision="old"), pod("2", "k"))
+    assert (step.delete, step.create) == ([], [])
+    assert (step.status.updatedNumberScheduled, step.status.desiredNumberScheduled) == (1, 2)
