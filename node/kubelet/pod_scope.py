@@ -45,8 +45,7 @@ class HookProber(Prober, HttpGetter, Protocol):
 @dataclass(frozen=True, slots=True)
 class WorkerDeps:
     """The services that all workers of a node share. ``ignored_fields`` returns the fields of a pod that have no effect
-    on this node. ``leave_endpoints`` is ``EndpointRemoval.wait``, or None if the node
-    serves no traffic."""
+    on this node. ``leave_endpoints`` is ``EndpointRemoval.wait``, or None if the node serves no traffic."""
 
     runtime: Runtime
     configs: ContainerConfigs

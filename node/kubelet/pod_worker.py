@@ -105,6 +105,8 @@ class PodWorker:
         self._ephemeral: dict[str, ContainerWorker] = {}
         self._debugging: dict[str, asyncio.Task[None]] = {}
         self._has_sandbox = False
+        #: No container ran when this agent adopted the pod, and the pod has not waited for its NetworkPolicies since.
+        self._was_down = False
         self._news = asyncio.Event()
         self._deadline: asyncio.Task[None] | None = None
         self._stop = asyncio.Event()
@@ -135,6 +137,7 @@ class PodWorker:
         self._add_ephemeral()
         self._adopt({*self._init, *self._main, *self._ephemeral}, stops.get("runs"))
         self._scope.predates_checks = not is_checked and self._has_run
+        self._was_down = self._has_run and not self.running
         status = self.pod.status
         if status.phase == "Failed" and status.reason:
             # An earlier agent of this node has ended the pod for good.
@@ -471,12 +474,22 @@ class PodWorker:
                 )
             ),
         )
-        is_new = ip != self.ip or not self._has_run
-        if is_new and self._deps.isolate is not None and (why := await self._deps.isolate(self.pod, ip)):
-            raise ContainerRuntimeError(NOT_ENFORCED, why)
+        await self._wait_for_policies(ip)
         if ip != self.ip:  # the container runtime has assigned another address
             self._scope.ip = ip
             self._changed()
+
+    async def _wait_for_policies(self, ip: str) -> None:
+        """Raise ContainerRuntimeError if the pod may not start with this address yet. After a reboot, the node's rules
+        are gone or outdated, so the first container that restarts waits too."""
+        is_new = ip != self.ip or not self._has_run
+        resumes = self._was_down and self._has_sandbox
+        if self._deps.isolate is None or not (is_new or resumes):
+            return
+        why = await self._deps.isolate(self.pod, ip)
+        if why and (is_new or not self._scope.predates_checks):
+            raise ContainerRuntimeError(NOT_ENFORCED, why)
+        self._was_down = False
 
     @property
     def _has_run(self) -> bool:
