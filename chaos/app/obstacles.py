@@ -12,6 +12,7 @@ from chaos.run.replacements import unschedulable
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node.runtime.base import NOT_ENFORCED
 
 __all__ = ["NotWorkingError", "StartObstacle", "is_final", "obstacle_of"]
 
@@ -58,6 +59,8 @@ def obstacle_of(pod: Pod) -> StartObstacle | None:
         if _MISSING.search(waiting.message):
             advice = "add it to the manifests, or --install the operator that creates it"
             return StartObstacle(f"{about} cannot start: {waiting.message}; {advice}", _CRASHING_S, pod=pod)
+        if waiting.reason == NOT_ENFORCED:  # the node may still be loading the pod's NetworkPolicies
+            return StartObstacle(f"{about} cannot start: {waiting.message}", _CRASHING_S, pod=pod)
         if waiting.reason.endswith("Error"):
             return StartObstacle(f"{about} cannot start: {waiting.message}", _STUCK_S, pod=pod)
         if waiting.reason == "CrashLoopBackOff" or state.terminated.exitCode:

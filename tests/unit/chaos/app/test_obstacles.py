@@ -30,6 +30,12 @@ def test_a_crash_loop_is_final_only_if_no_other_part_is_still_starting() -> None
     assert [is_final([crash], 5), is_final([crash], 25), is_final([crash, obstacle()], 25)] == [False, True, False]
 
 
+def test_a_protection_that_the_node_lacks_ends_the_wait() -> None:
+    refused = obstacle("ProtectionUnavailable")
+    assert "cannot start" in refused.text
+    assert [is_final([refused], 10), is_final([refused, obstacle()], 25)] == [False, True]
+
+
 def test_a_slow_start_is_never_final() -> None:
     assert not is_final([obstacle()], 1000)
 
