@@ -390,6 +390,7 @@ class LocalCluster:
             environment["QUARTERDECK_CLOUD_PROVIDER"] = "local"
             environment["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
         else:
+            environment["QUARTERDECK_LOCAL_NODE"] = "true"
             environment["QUARTERDECK_FAULT_SOCKET"] = str(self.fault_socket(name).resolve())
             environment["QUARTERDECK_POLICY_FOLDER"] = str((self.root / "policies").resolve())
         if not self.spec.tls:
