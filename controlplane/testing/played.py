@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.kube.protections import Protection
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Pod, Probe
 from node.kubelet.probes import ProbeResult, ProbeTarget
 from node.layout import Layout
@@ -301,6 +302,9 @@ class SimulatedContainerConfigs:
 
     async def make(self, pod: Pod, container: Container, ip: str, attempt: int) -> ContainerConfig:
         return ContainerConfig(container.name, attempt, container.image, argv=(), env={})
+
+    def lacking(self) -> dict[Protection, str]:
+        return {}
 
     async def find_handler(self, _pod: Pod) -> str:
         return ""

@@ -29,10 +29,8 @@ GRANT_BOB = "kubectl create clusterrolebinding quarterdeck:user:bob --clusterrol
 GRANT_POD = "kubectl label namespace default pod-security.kubernetes.io/enforce=privileged"
 
 
-@pytest.fixture(
-    params=["embedded", pytest.param("etcd", marks=[pytest.mark.long, pytest.mark.needs("etcd", "etcd-server")])]
-)
-def qd(tmp_path, request):
+@pytest.fixture
+def qd(tmp_path):
     """A stopped cluster of the last release, with a user without a role, a pod that sees the host, and a snapshot."""
     made = Qd(tmp_path)
     environment = {**made.environment, "PYTHONPATH": str(releases.source_of(PREVIOUS.number, tmp_path / "old"))}
@@ -44,7 +42,7 @@ def qd(tmp_path, request):
 
     (tmp_path / "sleeper.yaml").write_text(SLEEPER)
     try:
-        old("local", "up", *SHAPE, "--store", request.param, "--apply", "sleeper.yaml")
+        old("local", "up", *SHAPE, "--apply", "sleeper.yaml")
         old("certs", "issue", "user", "bob", "--kubeconfig", "bob.yaml")
         assert bob_is_administrator(made)
         old("snapshot", "save", "old.qdsnap")

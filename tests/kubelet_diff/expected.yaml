@@ -15,8 +15,8 @@
   fields: Resolver.nameserver
   when: ['^- .*=10.43.0.10(.*)\n\+ .*=(127[.\d]+|\$NODE_IP)\1$']
 
-- name: Secrets on disk
-  fields: Mount./(v/(secret|projected|downwardAPI)(-part)?|var/run/secrets/.*)
+- name: downward API on disk
+  fields: Mount./v/(projected|downwardAPI)(-part)?
   when: ['^- .*=ro in memory\n\+ .*=ro$']
 
 - name: read-only directories

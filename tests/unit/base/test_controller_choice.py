@@ -29,4 +29,4 @@ def test_a_controller_that_does_not_exist_is_an_error_that_lists_those_that_do()
     with pytest.raises(ConfigError, match=r"'-jobs'; there are .*job-controller"):
         ControllerChoice.parse("*,-jobs")
     shared = [name for name, count in Counter(KUBERNETES_NAMES.values()).items() if count > 1]
-    assert shared == ["node-lifecycle-controller"], "only agents and kubelets have a controller each"
+    assert set(shared) == {"node-lifecycle-controller", "namespace-controller"}
