@@ -173,6 +173,7 @@ async def _serve(config: AgentConfig) -> None:
 @click.option("--format-blank-devices", is_flag=True, help="Format the block device of a local volume if it is blank.")
 # Until `qd upgrade` restarts it, a `qd server` of 0.9.0 passes this flag to the newly installed agent.
 @click.option("--strict-pods", is_flag=True, hidden=True, expose_value=False)
+@click.option("--local-node", "is_local", is_flag=True, envvar="QUARTERDECK_LOCAL_NODE", hidden=True)
 @click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
 @click.option(
     "--start-alone/--no-start-alone",
@@ -286,6 +287,7 @@ def main(
     dns_address: str,
     discover: bool,
     start_alone: bool,
+    is_local: bool,
     format_blank_devices: bool,
     allowed_unsafe_sysctls: str,
     shutdown_grace_s: float,
@@ -342,6 +344,7 @@ def main(
             dns_address=dns_address,
             discover=discover,
             start_alone=start_alone,
+            is_local=is_local,
             format_blank_devices=format_blank_devices,
             allowed_sysctls=tuple(allowed_unsafe_sysctls.replace(",", " ").split()),
             shutdown_grace_s=shutdown_grace_s,

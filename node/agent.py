@@ -302,13 +302,21 @@ class Agent:
 
     def _image_store(self, rand: Rand) -> ImageStore:
         config, layout = self._config, self._layout
+        peers = PeersOfCluster(
+            self._network.view,
+            config.name,
+            self._tls,
+            rand,
+            replicas=lambda: self._client.pool.endpoints,
+            is_local=config.is_local,
+        )
         return ImageStore(
             config.images,
             layout.images,
             clock=self._clock,
             pulled=layout.pulled,
             registries=config.registries,
-            peers=PeersOfCluster(self._network.view, config.name, self._tls, rand),
+            peers=peers,
         )
 
     # -- called by the session ------------------------------------------------------------------------------------

@@ -79,6 +79,7 @@ class AgentConfig:
         dns_address: the address of this node's DNS server for pods with their own network; empty: ``host_ip``.
         discover: also use replicas that other replicas announce, not only ``endpoints``.
         start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
+        is_local: whether the node belongs to a local cluster.
         allowed_sysctls: the unsafe sysctls that pods may set, as names or patterns with ``*``.
         format_blank_devices: create a file system on the block device of a ``local`` volume if it is blank.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
@@ -138,6 +139,7 @@ class AgentConfig:
     own_signals: frozenset[str] = frozenset()
     provider_id: str = ""
     start_alone: bool = True
+    is_local: bool = False
     kubelet_port: int | None = None
     reset_after_s: float = PULSE_DEAD_S
     allowed_sysctls: tuple[str, ...] = ()

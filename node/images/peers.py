@@ -1,7 +1,8 @@
 """Copies images from other nodes of the cluster while the registry cannot be reached.
 
 A node asks the agents of some other nodes for the image, one after the other. It verifies the digests of all blobs, as
-it does for a registry. It cannot verify which image a tag refers to, so it trusts the other node's answer.
+it does for a registry. It cannot verify which image a tag refers to. So for a tag, it asks only nodes that control the
+cluster anyway: those on a machine with a replica, or those of the same local cluster.
 
 For a private image, a node must prove that it has credentials which have pulled the image. The proof follows the name,
 so agents of earlier releases, which cannot tell private images from public ones, do not find the image.
@@ -12,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final, Protocol
 
 import grpc
 
+from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiError, ObjectSource
 from controlplane.kube.objects import node_is_ready
@@ -131,9 +133,22 @@ class PeersOfCluster:
     Args:
         own: the name of this node.
         credentials: the certificate of this node; None: the cluster has no TLS.
+        replicas: returns the ``host:port`` of the replicas.
+        is_local: whether this is a node of a local cluster, whose processes all share one machine.
     """
 
-    def __init__(self, client: ObjectSource, own: str, credentials: Credentials | None, rand: Rand) -> None:
+    def __init__(
+        self,
+        client: ObjectSource,
+        own: str,
+        credentials: Credentials | None,
+        rand: Rand,
+        *,
+        replicas: Callable[[], Sequence[str]],
+        is_local: bool,
+    ) -> None:
+        self._replicas = replicas
+        self._is_local = is_local
         self._client = client
         self._own = own
         self._credentials = credentials
@@ -147,10 +162,16 @@ class PeersOfCluster:
         except (ApiError, TimeoutError) as error:
             log.info("event=no-peers image=%s why=%r", name, error)
             return
+        needs_replica = "@" not in name and not self._is_local
+        if needs_replica:
+            hosts = {split_address(one)[0] for one in self._replicas()}
+            nodes = [one for one in nodes if _address(one).rpartition(":")[0] in hosts]
         asker = self._own if self._credentials is not None else ""  # without TLS, callers have no names
         for _ in range(min(len(nodes), _ASKED_MAX)):
             node = nodes.pop(self._rand.randint(0, len(nodes) - 1))
-            channel = new_channel(_address(node), credentials=self._credentials, server_name=node.metadata.name)
+            # A node can report any address. Without a server name, its certificate must be valid for that address.
+            server_name = "" if needs_replica else node.metadata.name
+            channel = new_channel(_address(node), credentials=self._credentials, server_name=server_name)
             try:
                 if image := await PeerImage.find(node.metadata.name, name, AgentStub(channel), marks, asker):
                     yield image

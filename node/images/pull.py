@@ -60,6 +60,10 @@ _CONFIG_TYPES: Final = (
 )
 #: The HTTP statuses after which a login may help. Without one, registries hide private images and allow fewer pulls.
 _LOGIN_MAY_HELP: Final = (401, 403, 404, 429)
+_NO_TRUSTED_NODE: Final = (
+    "no node that may resolve a tag has provided the image, and machines without a replica may not: name the image by "
+    "digest, or configure a mirror in registries.yaml"
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -176,6 +180,8 @@ class Puller:
                         else:
                             log.info("event=pulled-from-peer image=%s from=%s why=%s", name, peer, "; ".join(whys))
                             return size
+                if "@" not in name:
+                    whys.append(_NO_TRUSTED_NODE)
         except QuarterdeckError as error:
             raise NotPulledError(str(error)) from error
         except OSError as error:

@@ -15,7 +15,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest
-from node.images.peers import PeerImage
+from node.images.peers import PeerImage, Peers
 from node.images.store import Image, ImageStore
 from node.runtime.base import ContainerConfig, ImageError
 
@@ -56,7 +56,7 @@ class Neighbour:
 class Node:
     """The image store of one node, and the events of a pod on that node."""
 
-    def __init__(self, folder: Path, peers: Neighbour | None = None) -> None:
+    def __init__(self, folder: Path, peers: Peers | None = None) -> None:
         self.peers = peers
         #: The pod that asks for images, and those that are on the node when an agent starts.
         self.pod = Pod(metadata={"uid": "uid-a"})
