@@ -7,7 +7,13 @@ from collections.abc import Iterator
 from controlplane.holes.grants import remove_annotations
 from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.reliance import Reliance
-from controlplane.kube.ingress_annotations import restriction_of, restriction_of_backend, settings_by_class, show_names
+from controlplane.kube.ingress_annotations import (
+    OLD_RESTRICTED,
+    restriction_of,
+    restriction_of_backend,
+    settings_by_class,
+    show_names,
+)
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.load_balancers import SOURCE_RANGES, is_on_nodes, source_ranges_of, unenforced_annotations
 from controlplane.kube.objects import queue_key
@@ -15,9 +21,6 @@ from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 
 __all__ = ["find_open_ingresses", "find_open_load_balancers"]
-
-#: With this annotation of a class, 0.9.0 has refused the Ingresses whose authentication or address lists it ignored.
-_OLD_SETTING = "quarterdeck.dev/restricted-ingresses"
 
 
 def find_open_ingresses(cluster: OldCluster) -> Iterator[Reliance]:
@@ -29,7 +32,7 @@ def find_open_ingresses(cluster: OldCluster) -> Iterator[Reliance]:
         settings = classes.get(ingress.spec.ingressClassName or annotations.get(OLD_CLASS, ""))
         found = restriction_of(annotations)
         was_refused = found is not None and not found.admits_everybody
-        if settings is None or (was_refused and settings.get(_OLD_SETTING, "serve") != "serve"):
+        if settings is None or (was_refused and settings.get(OLD_RESTRICTED, "serve") != "serve"):
             continue
         backends.update(f"{ingress.metadata.namespace}/{name}" for name in _services_of(ingress))
         if found is not None:

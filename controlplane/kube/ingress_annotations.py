@@ -19,6 +19,7 @@ from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
+    "OLD_RESTRICTED",
     "REDIRECT",
     "TRUSTED_PROXIES",
     "TRUSTED_PROXIES_MAX",
@@ -37,6 +38,8 @@ TRUSTED_PROXIES: Final = "quarterdeck.dev/trusted-proxies"
 TRUSTED_PROXIES_MAX: Final = 256
 #: Annotation of an Ingress, or of a class for all hosts with a certificate: ``true`` redirects HTTP to HTTPS.
 REDIRECT: Final = "quarterdeck.dev/ssl-redirect"
+#: Annotation of a class. Unless it is ``refuse``, agents up to 0.9.0 serve Ingresses whose restrictions they ignore.
+OLD_RESTRICTED: Final = "quarterdeck.dev/restricted-ingresses"
 
 Networks = tuple[IPv4Network | IPv6Network, ...]
 

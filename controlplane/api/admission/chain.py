@@ -25,7 +25,7 @@ from controlplane.api.admission.claims import (
 from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
 from controlplane.api.admission.external_ips import check_external_ips
-from controlplane.api.admission.ingress_classes import IngressClasses
+from controlplane.api.admission.ingress_classes import IngressClasses, protect_on_old_agents
 from controlplane.api.admission.namespace_lifecycle import require_open_namespace
 from controlplane.api.admission.newcomers import GRANTING, Newcomers
 from controlplane.api.admission.pod_account import PodAccounts
@@ -154,6 +154,7 @@ class AdmissionChain:
             Step("", mutate={"CREATE,UPDATE secrets": lambda write: tokens.complete(write.new, write.old)}),
             Step(
                 "",
+                mutate={"CREATE,UPDATE ingressclasses.networking.k8s.io": protect_on_old_agents},
                 validate={"CREATE,UPDATE ingresses.networking.k8s.io": self.ingress_classes.warn_of_restriction},
             ),
             Step("", validate=dict.fromkeys(device_access.WRITES, partial(device_access.check_admin_access, store))),

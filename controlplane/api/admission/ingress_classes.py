@@ -11,12 +11,12 @@ from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors
 from controlplane.base.rand import Rand
-from controlplane.kube.ingress_annotations import restriction_of
+from controlplane.kube.ingress_annotations import OLD_RESTRICTED, restriction_of, settings_by_class
 from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS, built_in_classes, class_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
-__all__ = ["IngressClasses"]
+__all__ = ["IngressClasses", "protect_on_old_agents"]
 
 #: This key exists once the class ``quarterdeck`` was created.
 _MADE_KEY: Final = b"/quarterdeck/ingress-class"
@@ -39,6 +39,7 @@ class IngressClasses:
         made.metadata.name = "quarterdeck"
         if not (await self._has_objects(self._classes) or await self._has_objects(ingresses)):
             made.metadata.annotations[DEFAULT_CLASS] = "true"
+        made.metadata.annotations[OLD_RESTRICTED] = "refuse"
         made.spec.controller = CONTROLLER
         await make_once(self._store, self._classes, made, _MADE_KEY, now_s=now_s, rand=rand)
 
@@ -63,3 +64,10 @@ class IngressClasses:
         classes = (await list_page(self._store.kv, self._classes, "", serializable=True)).objects()
         if class_of(write.new) in built_in_classes(classes):
             write.request.warnings.warn([str(restriction)])
+
+
+async def protect_on_old_agents(write: Write) -> None:
+    """Make agents of earlier releases refuse the restricted Ingresses of a built-in class, as ours always do. Such
+    agents run during an upgrade, and after a return."""
+    if settings_by_class([write.new]):
+        write.new.metadata.annotations.setdefault(OLD_RESTRICTED, "refuse")
