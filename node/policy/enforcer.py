@@ -141,14 +141,11 @@ class PolicyEnforcer:
 
     async def isolate(self, pod: Pod, ip: str) -> str:
         """Apply the rules for a pod that has got its network. Return why its containers may not start yet, or an empty
-        text.
-
-        Until the agent has had any view, a pod may start only if this node had no isolated pod before.
-        """
+        text."""
         uid, end_s = pod.metadata.uid, self._clock.monotonic() + _ISOLATE_S
         while not self._view.has_policies_of(uid):
             if not await wait_event(self._updated, self._clock, end_s - self._clock.monotonic()):
-                return _WAITING if self._view.synced.is_set() or self._record.exists() else ""
+                return _WAITING
         if not any(one.name.startswith(f"{POLICY_PREFIX}{pod.metadata.namespace}/") for one in self._policy_topics()):
             return ""
         if uid not in self._starting or self._starting[uid].ip != ip or self._starting[uid].refusal:

@@ -131,10 +131,8 @@ async def test_a_pod_that_the_view_lacks_does_not_start(rig: Rig) -> None:
     assert not await rig.isolate(rig.enforcer, job, step_s=10)
 
 
-async def test_without_a_replica_pods_wait_only_on_a_node_that_had_isolated_pods(rig: Rig) -> None:
-    assert await rig.isolate(rig.new_enforcer(), running("db", "10.0.0.1"), step_s=10)
-    await rig.client.apply(manifest("db"))
-    await rig.until(lambda: rig.has("drop"))
+async def test_no_pod_starts_before_the_agent_has_a_view(rig: Rig) -> None:
+    """On a new node whose view was slow, a selected pod started unfiltered after 10 s."""
     assert not await rig.isolate(rig.new_enforcer(), running("db", "10.0.0.1"), step_s=10)
 
 
