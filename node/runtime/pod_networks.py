@@ -112,11 +112,12 @@ class PodNetworks:
         self.why_none = ""
 
     async def check(self, kind: str) -> str:
-        """Test once whether pod networks work on this machine. Return the reason if they do not, or an empty text.
+        """Test whether pod networks work on this machine. Return the reason if they do not, or an empty text. Only a
+        failed test is repeated, because the machine may just have been busy.
 
         ``kind`` is the kind of the mount namespaces: ``mount`` or ``user``.
         """
-        if self._trial is None:
+        if self._trial is None or (self._trial.done() and self.why_none):
             self._trial = asyncio.get_running_loop().create_task(self._try(kind))
         return await asyncio.shield(self._trial)
 
@@ -125,9 +126,11 @@ class PodNetworks:
             await self._end(await self._start("", _TRIAL_ADDRESS, None, kind))
         except OSError as error:
             advice = "; the agent's user must be allowed to open this device" if "/dev/net/tun" in str(error) else ""
-            self.why_none = f"{error}{advice}"
-            log.warning("event=no-pod-networks why=%r: pods with images start only with hostNetwork", self.why_none)
-            return self.why_none
+            if (why := f"{error}{advice}") != self.why_none:
+                log.warning("event=no-pod-networks why=%r: pods with images start only with hostNetwork", why)
+            self.why_none = why
+            return why
+        self.why_none = ""
         log.info("event=pod-networks: each pod with images has a network of its own")
         return ""
 

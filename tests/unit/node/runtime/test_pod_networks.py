@@ -279,6 +279,17 @@ async def test_a_trial_without_an_answer_fails(
     assert "event=no-pod-networks" in caplog.text
 
 
+async def test_a_failed_trial_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After one slow trial, the node refused all pods with images until its agent restarted."""
+    helper = tmp_path / "helper.py"
+    helper.write_text("")
+    monkeypatch.setattr(pod_networks, "_HELPER", helper)
+    networks = PodNetworks(Layout(tmp_path), lambda uid: None)
+    assert await networks.check("mount")
+    helper.write_text("import os, sys, time; os.write(int(sys.argv[3]), b'1\\n'); time.sleep(600)")
+    assert await networks.check("mount") == networks.why_none == ""
+
+
 class Device:
     """A pair of sockets that replaces a TUN device, and a server of the host."""
 
