@@ -79,4 +79,8 @@ def _companion(policy: NetworkPolicy) -> dict[str, Any] | None:
     if meta.name.endswith(_SUFFIX) or "Ingress" not in dict(directions_of(policy.spec)):
         return None
     spec = {"podSelector": to_json(policy.spec.podSelector), "ingress": [{"from": list(_CLIENTS)}]}
-    return manifest("NetworkPolicy", meta.name[:200].rstrip(".") + _SUFFIX, spec, meta.namespace)
+    made = manifest("NetworkPolicy", meta.name[:200].rstrip(".") + _SUFFIX, spec, meta.namespace)
+    # Without the policy, its companion would isolate the pods from all but the clients.
+    owner = {"apiVersion": made["apiVersion"], "kind": made["kind"], "name": meta.name, "uid": meta.uid}
+    made["metadata"]["ownerReferences"] = [owner]
+    return made

@@ -82,12 +82,13 @@ def find_blocked_ingresses(cluster: OldCluster) -> Iterator[Reliance]:
 
 def find_unenforced_policies(cluster: OldCluster) -> Iterator[Reliance]:
     """Yield the policies that the userspace proxy has ignored, and the workloads whose pods no node can filter."""
-    nodes, sources = cluster.all(Node), list(cluster.pod_sources())
+    nodes = cluster.all(Node)
+    pods = [(source, _pod_of(source)) for source in cluster.pod_sources()]
     # Only the userspace proxy has its Services on loopback addresses.
     was_ignored = cluster.is_local or any(one.spec.clusterIP.startswith("127.") for one in cluster.all(Service))
     shares_network = cluster.is_local or any(map(_lacks_routed_networks, nodes))
     for policy in cluster.all(NetworkPolicy):
-        selected = [one for one in sources if _selects(policy, _pod_of(one))]
+        selected = [source for source, pod in pods if _selects(policy, pod)]
         closed = [direction for direction, rules in directions_of(policy.spec) if not _allows_all(rules)]
         if was_ignored and selected and closed:
             spec = _spec_beside(policy, {direction: [{}] for direction in closed})
