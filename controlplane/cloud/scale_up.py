@@ -147,8 +147,9 @@ class ScaleUp:
         for daemon_set in view.daemon_sets:
             pod = daemonset_decide.new_pod(daemon_set, name, "", "new")
             pod.metadata.uid = f"{daemon_set.metadata.uid}/{name}"
-            is_wanted, _ = daemonset_decide.fits(pod.spec, node, pod.metadata.annotations)
-            if is_wanted and daemon_set.metadata.uid not in present:
+            is_wanted, _ = daemonset_decide.fits(pod.spec, node)
+            is_refused = refusal_on(node, list(demands_of(pod.metadata.annotations, pod.spec)))
+            if is_wanted and not is_refused and daemon_set.metadata.uid not in present:
                 daemons.append(pod)
         view.simulation.place(daemons, preempts=False)
 
