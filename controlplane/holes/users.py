@@ -15,11 +15,20 @@ from controlplane.holes.old_cluster import OldCluster
 from controlplane.holes.reliance import Reliance
 from controlplane.kube.users import user_name
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest
-from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRoleBinding, RoleBinding, Subject
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRoleBinding, RoleBinding, RoleRef, Subject
 
 __all__ = ["find_users_without_roles"]
 
-_ALL_USERS: Final = Subject(kind="Group", name=USERS)
+#: The kind and the name of a subject → its roles, as text.
+_Roles = dict[tuple[str, str], list[str]]
+
+_ADMIN: Final = "cluster-admin"
+_ALL_USERS: Final = ("Group", USERS)
+#: Stands for the access that releases without roles have given.
+_BEFORE_ROLES: Final = ClusterRoleBinding(
+    metadata=ObjectMeta(name=OPEN_BINDING), roleRef=RoleRef(name=_ADMIN), subjects=[Subject(kind="Group", name=USERS)]
+)
 _UNKNOWN_USERS: Final = Reliance(
     "users whose certificates were issued without --role on another machine, if there are any",
     "they will have no access until you bind a role to them",
@@ -29,29 +38,30 @@ _UNKNOWN_USERS: Final = Reliance(
 
 def find_users_without_roles(cluster: OldCluster) -> Iterator[Reliance]:
     """Yield the subjects of ``OPEN_BINDING``. Its group of all users gets no grant, because that would include future
-    users. Each known member gets one."""
-    bindings = [one for one in cluster.all(ClusterRoleBinding) if one.metadata.name == OPEN_BINDING]
-    subjects = [subject for one in bindings for subject in one.subjects] if cluster.has_roles else [_ALL_USERS]
-    for subject in subjects:
-        if (subject.kind, subject.name) == (_ALL_USERS.kind, _ALL_USERS.name):
-            yield from _known_users(cluster)
-        else:  # an owner has added it
-            yield _losing_all(subject)
+    users. Each known member gets one. An owner may have given that binding other subjects, or a lesser role."""
+    bindings = cluster.all(ClusterRoleBinding) if cluster.has_roles else [_BEFORE_ROLES]
+    roles = _roles_by_subject(cluster)
+    for binding in (one for one in bindings if one.metadata.name == OPEN_BINDING):
+        role = binding.roleRef.name
+        for kind, name in map(_kind_and_name, binding.subjects):
+            if (kind, name) == _ALL_USERS:
+                yield from _known_users(cluster, role, roles)
+            elif {role, _ADMIN}.isdisjoint(roles.get((kind, name), ())):
+                yield _losing(role, kind, name)
 
 
-def _known_users(cluster: OldCluster) -> Iterator[Reliance]:
+def _known_users(cluster: OldCluster, role: str, roles: _Roles) -> Iterator[Reliance]:
     """A user who has another binding gets no grant, because the owner has chosen that role."""
     if not cluster.is_local:
         yield _UNKNOWN_USERS
     users = {one.name: one for one in (*cluster.users, *_signed_on_request(cluster)) if _is_in_group_of_all(one)}
-    roles = _roles_by_subject(cluster)
     for name, user in sorted(users.items()):
-        subjects = [("User", name), ("Group", USERS), *(("Group", group) for group in user.organizations)]
-        own = sorted({role for subject in subjects for role in roles.get(subject, ())})
+        subjects = [("User", name), _ALL_USERS, *(("Group", group) for group in user.organizations)]
+        own = sorted({one for subject in subjects for one in roles.get(subject, ())})
         if not own:
-            yield _losing_all(Subject(kind="User", name=name))
-        elif "cluster-admin" not in own:
-            yield Reliance(f"user {name}", f"had full access, and will keep only the role {', '.join(own)}")
+            yield _losing(role, "User", name)
+        elif {role, _ADMIN}.isdisjoint(own):
+            yield Reliance(f"user {name}", f"had {_access_of(role)}, and will keep only the role {', '.join(own)}")
 
 
 def _is_in_group_of_all(user: Identity) -> bool:
@@ -66,28 +76,37 @@ def _signed_on_request(cluster: OldCluster) -> Iterator[Identity]:
                 yield read_certificate(request.status.certificate).identity
 
 
-def _roles_by_subject(cluster: OldCluster) -> dict[tuple[str, str], list[str]]:
-    roles: dict[tuple[str, str], list[str]] = {}
+def _roles_by_subject(cluster: OldCluster) -> _Roles:
+    roles: _Roles = {}
     bindings: list[ClusterRoleBinding | RoleBinding] = [*cluster.all(RoleBinding)]
     bindings += [one for one in cluster.all(ClusterRoleBinding) if one.metadata.name != OPEN_BINDING]
     for binding in bindings:
         where = f" in {binding.metadata.namespace}" if binding.metadata.namespace else ""
         for subject in binding.subjects:
-            roles.setdefault((subject.kind, subject.name), []).append(binding.roleRef.name + where)
+            roles.setdefault(_kind_and_name(subject), []).append(binding.roleRef.name + where)
     return roles
 
 
-def _losing_all(subject: Subject) -> Reliance:
+def _kind_and_name(subject: Subject) -> tuple[str, str]:
+    if subject.kind == "ServiceAccount":
+        return "User", user_name(subject.namespace, subject.name)
+    return subject.kind, subject.name
+
+
+def _access_of(role: str) -> str:
+    return "full access" if role == _ADMIN else f"the role {role}"
+
+
+def _losing(role: str, kind: str, who: str) -> Reliance:
     """The binding of a user has the name that ``qd certs issue user --role`` replaces."""
-    kind = "Group" if subject.kind == "Group" else "User"
-    who = user_name(subject.namespace, subject.name) if subject.kind == "ServiceAccount" else subject.name
     name = f"quarterdeck:{kind.lower()}:{who}"
     manifest = {
         "apiVersion": f"{GROUP}/v1",
         "kind": "ClusterRoleBinding",
         "metadata": {"name": name},
-        "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": "cluster-admin"},
+        "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": role},
         "subjects": [{"apiGroup": GROUP, "kind": kind, "name": who}],
     }
-    words = ["create", "clusterrolebinding", name, "--clusterrole=cluster-admin", f"--{kind.lower()}={who}"]
-    return Reliance(f"{kind.lower()} {who}", "had full access, and will lose it", grants.create(manifest, words))
+    words = ["create", "clusterrolebinding", name, f"--clusterrole={role}", f"--{kind.lower()}={who}"]
+    effect = f"had {_access_of(role)}, and will lose it"
+    return Reliance(f"{kind.lower()} {who}", effect, grants.create(manifest, words))

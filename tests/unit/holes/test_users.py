@@ -57,6 +57,22 @@ def test_subjects_that_the_owner_has_put_into_the_binding_are_listed():
     assert list(review(edited)) == ["group ops", "user system:serviceaccount:ci:robot"]
 
 
+def test_a_grant_gives_only_the_role_that_the_binding_had():
+    """Regression: if the owner had replaced the binding with one for view, every grant still gave cluster-admin."""
+    edited = binding(OPEN.metadata.name, "view", ALL_USERS, {"kind": "Group", "name": "ops"})
+    assert review(edited) == {
+        "user bob": "kubectl create clusterrolebinding quarterdeck:user:bob --clusterrole=view --user=bob",
+        "group ops": "kubectl create clusterrolebinding quarterdeck:group:ops --clusterrole=view --group=ops",
+    }
+
+
+def test_an_added_subject_is_no_longer_listed_after_its_grant():
+    """Regression: the upgrade of each further machine demanded the same decision again."""
+    robot = {"kind": "ServiceAccount", "namespace": "ci", "name": "robot"}
+    granted = binding("robot", "cluster-admin", {"kind": "User", "name": "system:serviceaccount:ci:robot"})
+    assert review(binding(OPEN.metadata.name, "cluster-admin", robot), granted) == {}
+
+
 def test_a_user_from_a_signing_request_is_listed(tmp_path: Path):
     requests = [
         CertificateSigningRequest(
