@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.api.stored.storage import ENCRYPTED
 from controlplane.base.identity import Identity
 from controlplane.base.sharing import Sharing
 from controlplane.holes.network_policies import (
@@ -22,6 +23,7 @@ from controlplane.holes.private_images import find_borrowed_images
 from controlplane.holes.protections import find_unprotected_pods
 from controlplane.holes.reliance import Reliance
 from controlplane.holes.users import find_users_without_roles
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.recovery.resources import Contents, contents_of
 from controlplane.recovery.snapshot_file import contents
 from controlplane.store.key_classes import HOLES_CLOSED, ROLES_KEY
@@ -41,6 +43,7 @@ FINDERS: Final[Sequence[Callable[[OldCluster], Iterable[Reliance]]]] = (
 )
 #: No finder reads these objects, of which a cluster can have very many.
 _SKIPPED: Final = (b"/registry/events/", b"/registry/leases/", b"/registry/configmaps/")
+_SECRETS: Final = "/registry/secrets/"
 
 
 def review_snapshot(
@@ -66,7 +69,7 @@ def review_snapshot(
         return []
     saved = contents_of((one for one in keys if not one.key.startswith(_SKIPPED)), encryption)
     cluster = replace(_old_cluster(saved, "", local_folder), users=users, has_roles=bool(saved.roles))
-    return [*(reliance for find in FINDERS for reliance in find(cluster)), *_unreadable(saved)]
+    return [*(reliance for find in FINDERS for reliance in find(cluster)), *_still_encrypted(saved, keys)]
 
 
 def review_namespace(saved: Contents, namespace: str, *, local_folder: Path | None) -> list[Reliance]:
@@ -89,9 +92,8 @@ def _old_cluster(saved: Contents, namespace: str, local_folder: Path | None) -> 
     return OldCluster(objects, is_local=True, is_shared=sharing.is_recorded or bool(sharing.certified_users()))
 
 
-def _unreadable(saved: Contents) -> Iterator[Reliance]:
-    if keys := sorted(key for key in saved.unreadable if not key.startswith("/registry/secrets/")):
-        yield Reliance(
-            f"{len(keys)} objects, such as {keys[0]}",
-            f"not checked, because they cannot be read here: {saved.unreadable[keys[0]]}",
-        )
+def _still_encrypted(saved: Contents, keys: Iterable[KeyValue]) -> Iterator[Reliance]:
+    """Other unreadable objects are left out, because no release serves them. No finder needs the data of Secrets."""
+    encrypted = (one.key.decode(errors="backslashreplace") for one in keys if one.value.startswith(ENCRYPTED))
+    if key := next((one for one in encrypted if one in saved.unreadable and not one.startswith(_SECRETS)), None):
+        yield Reliance(f"encrypted objects, such as {key}", f"not checked: {saved.unreadable[key]}")
