@@ -125,9 +125,8 @@ class Site:
         first, line = MACHINES[0], ["server", *options, *(("--store", self.etcd) if self.store == "etcd" else ())]
         for name in MACHINES:
             if name != first:
-                line = (await self.qd(first, "token", "create", "--replica" if name in REPLICAS else "--node")).split()[
-                    1:5
-                ]
+                role = "--replica" if name in REPLICAS else "--node"
+                line = (await self.qd(first, "token", "create", role)).split()[1:5]
             self.lines[name] = line
             await self.qd(name, *line, *self.set_up_options(line, name, name))
             self.boot(name)

@@ -88,6 +88,7 @@ async def upgrade(command):
     class Run(upgrade_steps._Run):
         _wait = _save_snapshot = effect
         _pods = AsyncMock(return_value=[])
+        _review = AsyncMock(return_value=[])
         _look = AsyncMock(return_value=([MachineState(f"m{n}", f"{version()}.old") for n in (1, 2, 3)], []))
 
     caller = upgrade_steps.UpgradeCaller("qd upgrade", 60, command.admin.say, command.admin.say)

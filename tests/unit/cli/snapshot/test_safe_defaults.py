@@ -43,6 +43,6 @@ async def test_a_restore_without_a_leader_says_how_to_go_on(cluster, snapshot_fi
         restoring, "preview_live", AsyncMock(side_effect=UnavailableError(Code.UNAVAILABLE, "no leader"))
     )
     settings = Mock(local_at=lambda _: SimpleNamespace(spec=cluster.spec, processes=Mock()))
-    options = {"dry_run": True, "yes": False, "no_undo": False, "force": False}
+    options = {"dry_run": True, "yes": False, "no_undo": False, "force": False, "old_access": None}
     with pytest.raises(UnavailableError, match=r"\(no leader\).*`qd local stop r1`"):
         await restore._restore_live(settings, snapshot_file, restore.Source("file"), [], Mock(), **options)
