@@ -104,7 +104,9 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 )
 @click.option("--archive-keep", default=str(KEEP), help="Snapshots to keep, with the log after them.")
 @click.option(
-    "--archive-recipients", type=_FILE, help="File of public keys (qd snapshot keygen) that encrypt all backups."
+    "--archive-recipients",
+    type=_FILE,
+    help="File of public keys (qd snapshot keygen) that encrypt all backups. A URL needs it.",
 )
 @click.option("--encryption-provider-config", type=_FILE, help="EncryptionConfiguration for stored objects.")
 @click.option(

@@ -15,7 +15,7 @@ __all__ = [
     "SAME_RELEASE",
     "WAY_FORWARD",
     "PastRelease",
-    "is_released",
+    "has_holes",
     "refusal",
     "why_too_old",
 ]
@@ -70,9 +70,9 @@ def why_too_old(who: str, build: str) -> str:
     return ""
 
 
-def is_released(build: str) -> bool:
-    """Whether this is the build of an earlier release."""
-    return build.endswith(tuple(one.code_id for one in RELEASES))
+def has_holes(build: str) -> bool:
+    """Whether this is the build of 0.9.0, the last release with the security holes of the package ``holes``."""
+    return any(one.number == "0.9.0" and build.endswith(one.code_id) for one in RELEASES)
 
 
 def refusal(who: str, release: str) -> str:

@@ -24,6 +24,7 @@ from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.cli.common import err
+from controlplane.cli.local_archive import refuse_plain_archive, with_recipients
 from controlplane.cli.old_access import decide_for_local, fail_unless_granted
 from controlplane.cli.rejoin import wait_members
 from controlplane.cli.waiting import POLL_S, Waiter, wait_nodes
@@ -53,6 +54,7 @@ async def bring_up(
     tls: bool = True,
     hosts: str = "loopback",
     archive: str = ARCHIVE,
+    archive_recipients: Path | None = None,
     runtime: str = "process",
     manifest: Path | None = None,
     timeout_s: float = 60.0,
@@ -69,7 +71,7 @@ async def bring_up(
 
     Raises:
         ConfigError: a number is out of range, a port is in use, chaos has left a fault, the folder contains a cluster
-            with other options, its cluster has lost its data, or ``old_access`` is needed.
+            with other options, its cluster has lost its data, or ``old_access`` or ``archive_recipients`` is needed.
         ProcessError: a process ended, or the time limit was reached.
         KeyboardInterrupt: SIGINT or SIGTERM.
     """
@@ -94,11 +96,15 @@ async def bring_up(
     if not is_new:
         there = shape_of(LocalCluster.open(root).spec)
         shape = {name: there[name] if _is_default(name) else value for name, value in shape.items()}
-    wanted = plan(**shape, archive=archive)
+    wanted = with_recipients(plan(**shape, archive=archive), archive_recipients)
     if is_new:
+        refuse_plain_archive(wanted)
         LocalCluster(root, wanted).check_ports()
     before_us = root.exists()
     cluster = _open_or_create(root, wanted)
+    if archive_recipients is not None:
+        cluster.become(with_recipients(cluster.spec, archive_recipients))
+    refuse_plain_archive(cluster.spec)
     try:
         if new_cluster:
             begin_empty(cluster)

@@ -89,6 +89,12 @@ def local() -> None:
     "--archive", default=ARCHIVE, show_default=True, metavar="PATH|URL|off", help="Backup location of a new cluster."
 )
 @click.option(
+    "--archive-recipients",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="File of public keys (qd snapshot keygen) that encrypt the archive, from each replica's next start. A URL "
+    "needs it.",
+)
+@click.option(
     "--apply",
     "manifest",
     type=ExampleFile(exists=True, dir_okay=False, path_type=Path),
@@ -116,6 +122,7 @@ async def up(
     hosts: str,
     runtime: str,
     archive: str,
+    archive_recipients: Path | None,
     manifest: Path | None,
     timeout_s: float,
     new_cluster: bool,
@@ -143,6 +150,7 @@ async def up(
         hosts=hosts,
         runtime=runtime,
         archive=_place_of(archive),
+        archive_recipients=archive_recipients,
         manifest=manifest,
         timeout_s=timeout_s,
         new_cluster=new_cluster,

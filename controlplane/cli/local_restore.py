@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
+from controlplane.cli.local_archive import refuse_plain_archive
 from controlplane.cli.old_access import fail_unless_granted
 from controlplane.cli.options import may_proceed
 from controlplane.cli.waiting import Waiter, wait_replicas
@@ -56,6 +57,7 @@ async def restore_local(
     from controlplane.cli.local_settings import LocalSettings
     from controlplane.recovery.restore import RestoreChoices
 
+    refuse_plain_archive(cluster.spec)
     choices = choices or RestoreChoices()
     settings = LocalSettings(cluster, choices, old_access)
     await asyncio.to_thread(_check, cluster, path, force=force, is_thorough=dry_run)

@@ -29,7 +29,7 @@ from controlplane.machine.founding import choose_settings, restore
 from controlplane.machine.requirements import HostFacts
 from controlplane.machine.restored import VolumeRecovery, plan_recovery
 from controlplane.machine.saved_keys import KeyEvidence, choose_keys, keys_of_successor, newest_keys
-from controlplane.machine.settings import MachineSettings, flag_value, pki_of
+from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.object_store import is_url
@@ -111,7 +111,7 @@ async def restore_cluster(
             if new_authority:
                 keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
             machine = in_place or choose_settings({**keys.options, **options}, HostFacts.inspect())
-            encryption = flag_value(machine.replica_args, "--encryption-provider-config")
+            encryption = machine.replica_flag("--encryption-provider-config")
             choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
             kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)
             grants = await decide_for_snapshot(

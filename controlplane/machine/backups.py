@@ -32,7 +32,7 @@ from controlplane.kube.backups import BackupSettings
 from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.recovery import encryption
-from controlplane.recovery.config import BackupConfig, KeepRules
+from controlplane.recovery.config import BackupConfig, KeepRules, require_local
 from controlplane.recovery.names import AGE_SUFFIX, LOG, SegmentName, SnapshotName
 from controlplane.recovery.object_store import check_reserve, open_objects
 from controlplane.recovery.place import BackupPlace
@@ -80,18 +80,23 @@ _WANTED: Final[set[Path]] = set()
 def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
     """Return the replica's flags for the default backups. There are none if the user has chosen an archive, or if an
     etcd cluster holds the state."""
-    given = [*machine.cluster_flags, *machine.replica_args]
-    if flag_value(given, "--archive") is not None or flag_value(given, "--store") is not None:
+    if machine.replica_flag("--archive") is not None or machine.replica_flag("--store") is not None:
         return []
     return list(_default_backups(folder).flags())
 
 
 def archive_of(machine: MachineSettings, folder: Path) -> str:
     """Return the path or URL of the archive that the machine's replica writes."""
-    given = flag_value([*machine.cluster_flags, *machine.replica_args], "--archive")
+    given = machine.replica_flag("--archive")
     if given and "://" in given:
         return given
     return str(folder / given if given else backups_of(folder))
+
+
+def refuse_plain_archive(machine: MachineSettings, remedy: str) -> None:
+    """Raise ConfigError if the replica would not start, because its archive needs a key."""
+    if machine.replica and machine.replica_flag("--archive-recipients") is None:
+        require_local(machine.replica_flag("--archive") or "", f"{remedy}. Nothing was changed")
 
 
 def _default_backups(folder: Path) -> BackupConfig:

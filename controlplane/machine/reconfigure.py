@@ -15,6 +15,7 @@ from controlplane.client import UnavailableError
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.machine import trial
 from controlplane.machine.admin import ClusterAdmin
+from controlplane.machine.backups import refuse_plain_archive
 from controlplane.machine.cleanup import check_runtime
 from controlplane.machine.maintenance_lock import MaintenanceError
 from controlplane.machine.programs import command_of, is_installed_build, is_serving, try_programs
@@ -46,6 +47,7 @@ async def reconfigure(
         build
     ):
         raise ConfigError("the restart would also install another release, so nothing was changed: run `qd upgrade`")
+    refuse_plain_archive(after, "add --replica-arg=--archive-recipients=/PATH/TO/RECIPIENTS")
     await try_programs(folder, after)
     async with AsyncExitStack() as stack:
         lock = None

@@ -48,7 +48,7 @@ from controlplane.kube.backups import (
 )
 from controlplane.kube.volume_lineage import earlier_volumes
 from controlplane.kube.volumes import claims_of
-from controlplane.machine.settings import MachineSettings, flag_value, pki_of
+from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 from controlplane.recovery.place import moved_to
 from controlplane.transport.tls import Reloader
@@ -102,7 +102,7 @@ def plan_recovery(
     """
     from controlplane.recovery.resources import ObjectId, contents_of  # a slow import that other starts do not need
 
-    name, encryption = machine.name, flag_value(machine.replica_args, "--encryption-provider-config")
+    name, encryption = machine.name, machine.replica_flag("--encryption-provider-config")
     contents = contents_of(snapshot, folder / encryption if encryption else None)
     by_kind = defaultdict(list)
     for which, obj in contents.objects.items():

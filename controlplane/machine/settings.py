@@ -254,6 +254,10 @@ class MachineSettings:
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise ConfigError(f"{path} is damaged: {error}") from error
 
+    def replica_flag(self, flag: str) -> str | None:
+        """Return the value that the owner has given to a flag of the replica, here or before this machine joined."""
+        return flag_value([*self.cluster_flags, *self.replica_args], flag)
+
     def changed(self, words: Mapping[str, Any]) -> Self:
         """Return the settings with new values from the command line or the configuration file. Raises ConfigError if a
         setting cannot change."""

@@ -23,7 +23,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import write_private
 from controlplane.base.process import version
-from controlplane.base.releases import is_released
+from controlplane.base.releases import has_holes
 from controlplane.diagnosis.maintenance import LOCK_TTL_S, MaintenanceKind
 from controlplane.holes.decision import OldAccess, decide
 from controlplane.holes.granting import write_grants
@@ -32,10 +32,11 @@ from controlplane.holes.review import review_snapshot
 from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.machine.admin import ClusterAdmin
+from controlplane.machine.backups import refuse_plain_archive
 from controlplane.machine.maintenance_lock import MaintenanceError, MaintenanceLock
 from controlplane.machine.programs import command_of, is_installed_build, is_serving, try_programs
 from controlplane.machine.running import AGENT, COMMAND, MAKE_ROOM, REPLICA, processes_of
-from controlplane.machine.settings import MachineSettings, flag_value, pki_of
+from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.machine.status import ClusterStatus, read_status
 from controlplane.machine.unit import renew as renew_unit
 from controlplane.machine.upgrade import (
@@ -65,6 +66,12 @@ _PROGRESS: Final = "upgrade.json"
 _PROGRESS_FORMAT: Final = 1
 #: Number of snapshots from before upgrades that are kept in a machine's folder.
 _SNAPSHOTS_KEPT: Final = 2
+#: Only the running release can change the settings of a machine.
+_ADD_RECIPIENTS: Final = (
+    "install the running release again, and run `qd server --replica-arg=--archive-recipients=/PATH/TO/RECIPIENTS` on "
+    "each machine with a replica, before you upgrade. Repeat all other --replica-arg options of the machine in that "
+    "command, because 0.9.0 removes those that it is not given"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +87,7 @@ class UpgradeCaller:
 
 async def upgrade_machine(folder: Path, machine: MachineSettings, caller: UpgradeCaller, *, dry_run: bool) -> None:
     """Carry out the remaining steps, or only print them. Raises MaintenanceError, ConfigError and ApiError."""
+    refuse_plain_archive(machine, _ADD_RECIPIENTS)
     with _alone(folder):
         if machine.replica:
             async with await _connect(folder, machine, caller) as admin:
@@ -255,7 +263,7 @@ class _Run:
         ConfigError if the owner has to decide first."""
         if UpgradeStep.REPLACE not in decided.steps:
             return []
-        keys = flag_value(self.machine.replica_args, "--encryption-provider-config")
+        keys = self.machine.replica_flag("--encryption-provider-config")
         with tempfile.TemporaryDirectory(dir=self.folder) as scratch:
             snapshot = Path(scratch, "present.snapshot")
             await download_snapshot(self.admin.endpoints, self.admin.tls, snapshot)
@@ -265,7 +273,7 @@ class _Run:
                 pki_of(self.folder).users(),
                 local_folder=None,
                 encryption=self.folder / keys if keys else None,
-                is_of_old_replicas=is_released(self.before),
+                is_of_old_replicas=has_holes(self.before),
             )
         return decide(found, self.caller.old_access, self.caller.say, is_serving=True)
 

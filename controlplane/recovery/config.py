@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
+from urllib.parse import urlsplit
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import parse_seconds
@@ -22,6 +23,16 @@ def parse_age_s(text: str) -> int:
         with suppress(ValueError):
             return math.ceil(parse_seconds(text))
     raise ConfigError(f"age {text!r}: want a duration such as 30d, 12h or 1h30m")
+
+
+def require_local(location: str, remedy: str) -> None:
+    """Raise ConfigError unless a location for plain backups is a local path. ``remedy`` says how to give a key."""
+    if "://" in location and (scheme := urlsplit(location).scheme) != "file":
+        raise ConfigError(
+            f"backups in {scheme}://… must be encrypted, because they contain all Secrets. Make a key with `qd "
+            "snapshot keygen KEY > RECIPIENTS`, and keep the file KEY outside the cluster, because every restore needs "
+            f"it. Then {remedy}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +98,7 @@ class BackupConfig:
         snapshot_every_s: time between two scheduled snapshots. 0: no scheduled snapshots; the archiver still saves the
             snapshots that it needs.
         keep: rules that choose which snapshots to keep after each save.
-        recipients: a file of public keys to which all backups are encrypted. None: backups are not encrypted.
+        recipients: a file of public keys to which all backups are encrypted. None only for a local directory.
         is_shared: whether all replicas use the same place, so that only the leader archives the log.
     """
 
@@ -104,6 +115,8 @@ class BackupConfig:
             raise ConfigError(f"archive interval {self.interval_ms} ms: want 100 to 600000, or 0 for no archive")
         if self.snapshot_every_s and self.snapshot_every_s < 5:
             raise ConfigError(f"snapshots every {self.snapshot_every_s} s: want at least 5, or 0 for none")
+        if self.recipients is None:
+            require_local(self.url, "add --archive-recipients RECIPIENTS")
         self.keep.validate()
 
     def flags(self) -> Iterator[str]:

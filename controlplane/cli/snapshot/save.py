@@ -7,15 +7,16 @@ from pathlib import Path
 
 import click
 
-from controlplane.base.errors import Code, StatusError
+from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
 from controlplane.client import EtcdClient
 from controlplane.recovery import encryption
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
+from controlplane.recovery.config import require_local
 from controlplane.recovery.download import download_snapshot
 from controlplane.recovery.names import ClusterName
-from controlplane.recovery.object_store import open_objects
+from controlplane.recovery.object_store import is_url, open_objects
 from controlplane.recovery.repository import BackupKeys, Repository
 from controlplane.recovery.snapshot_file import describe_file
 
@@ -41,10 +42,16 @@ async def save(
     PATH is a file, an existing folder (or a path that ends in /), or a URL. In a folder or URL, the snapshot is stored
     with the cluster's other backups and a manifest. Default: the backups of the local cluster. The snapshot contains
     every write that was acknowledged before the command began. Prints its location.
+
+    A URL needs a public key, so that no plain snapshot leaves this machine.
     """
     settings = settings_of(context)
     keys = keys_of(None, recipients, recipients_file)
     location = path if path is not None else local_place(settings)
+    if not keys.recipients:
+        require_local(location, "add --recipients-file RECIPIENTS")
+    if is_url(location) and not is_repository(location):
+        raise ConfigError("a URL must name a folder of backups, and not a single file; remove the file's name")
     began = time.monotonic()
     try:
         if path is None or is_repository(location):

@@ -8,6 +8,8 @@ import pytest
 
 from controlplane.local import ports
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.spec import plan
+from controlplane.recovery.encryption import generate_key_file
 from tests.unit.cli.commands import PORT_BASE, SHAPE, qd
 from tests.unit.local.pods_support import Node
 from tests.unit.local.support import script
@@ -35,6 +37,27 @@ def test_up_looks_at_the_manifest_before_it_starts_anything(root: Path, program:
     assert result.exit_code == 2
     assert "web.yaml: not valid YAML" in result.stderr
     assert not root.exists()
+
+
+def test_a_new_cluster_with_a_plain_archive_at_a_url_is_not_created(root: Path, program: Path) -> None:
+    result = qd("local", "up", *SHAPE, "--archive", "memory://backups")
+    assert (result.exit_code, root.exists()) == (2, False)
+    assert "--archive-recipients" in result.stderr
+
+
+def test_an_old_cluster_with_an_archive_at_a_url_starts_once_it_has_a_key(
+    root: Path, program: Path, tmp_path: Path
+) -> None:
+    LocalCluster.create(root, plan(replicas=1, nodes=1, port_base=PORT_BASE, archive=f"memory://{tmp_path.name}"))
+    recipients = tmp_path / "recipients"
+    recipients.write_text(generate_key_file(tmp_path / "key"))
+    for command in (("up",), ("restore", str(recipients), "--yes")):
+        refused = qd("local", *command)
+        assert (refused.exit_code, "--archive-recipients" in refused.stderr) == (2, True)
+    assert list((root / "logs").iterdir()) == []
+    for options in (("--archive-recipients", str(recipients)), ()):
+        assert "before the timeout" in qd("local", "up", "--timeout", "0.1", *options).stderr
+    assert LocalCluster.open(root).argv("r1").count(f"--archive-recipients={recipients}") == 1
 
 
 def test_a_first_start_with_a_busy_port_leaves_nothing(

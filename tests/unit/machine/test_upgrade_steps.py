@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import click
 import pytest
@@ -24,14 +24,16 @@ from controlplane.base.process import version
 from controlplane.base.releases import PREVIOUS
 from controlplane.cli.store_options import access_of
 from controlplane.diagnosis.maintenance import LOCK_KEY
+from controlplane.holes.grants import Grant, set_label
+from controlplane.kube.errors import bad_request
 from controlplane.machine import programs, upgrade_steps
 from controlplane.machine.maintenance_lock import MaintenanceError
 from controlplane.machine.programs import command_of, try_programs
 from controlplane.machine.running import COMMAND, processes_of
 from controlplane.machine.settings import MachineSettings
-from controlplane.machine.upgrade import MachineState, UpgradeStep
-from controlplane.machine.upgrade_steps import UpgradeCaller, _agent_alone, _Begun, _Run
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.machine.upgrade import MachineState, UpgradePlan, UpgradeStep
+from controlplane.machine.upgrade_steps import UpgradeCaller, _agent_alone, _Begun, _Run, upgrade_machine
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.rest.discovery import release as kubernetes_release
 from controlplane.server.moving.saved import save_access
 from tests.e2e.support import wait_until
@@ -59,6 +61,7 @@ class Run(_Run):
         ]
         self.stops_at: UpgradeStep | None = None
         self.pods: list[Pod] = []
+        self.grants: list[Grant] = []
         self.cluster = FakeCluster()
         self.cluster.clock = clock
         super().__init__(folder, MachineSettings("m2", "127.0.0.2"), FakeAdmin(self.cluster, "m2"), CALLER)
@@ -68,6 +71,9 @@ class Run(_Run):
 
     async def _pods(self) -> list[Pod]:
         return self.pods
+
+    async def _review(self, decided: UpgradePlan) -> list[Grant]:
+        return self.grants
 
     async def _do(self, step: UpgradeStep) -> None:
         self.done.append(step.name)
@@ -97,6 +103,37 @@ async def test_it_says_so_if_the_installed_code_already_runs(
     said = capsys.readouterr().out
     assert "the installed code already runs" in said
     assert "upgraded" not in said
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("field", ["replica_args", "cluster_flags"])
+async def test_a_plain_archive_in_a_bucket_is_reported_before_any_change(tmp_path: Path, field, dry_run) -> None:
+    machine = MachineSettings("m2", "127.0.0.2", **{field: ("--archive", "s3://bucket")})
+    with pytest.raises(ConfigError, match=r"keygen.*--replica-arg=--archive-recipients=.*Nothing was changed"):
+        await upgrade_machine(tmp_path, machine, CALLER, dry_run=dry_run)
+
+
+async def test_the_review_uses_the_encryption_keys_that_the_machine_got_with_its_join(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: only the founder of a cluster could review encrypted objects."""
+    run, review = Run(tmp_path, VirtualClock()), Mock(return_value=[])
+    run.machine = replace(run.machine, cluster_flags=("--encryption-provider-config", "/etc/keys.yaml"))
+    monkeypatch.setattr(upgrade_steps, "download_snapshot", AsyncMock())
+    monkeypatch.setattr(upgrade_steps, "review_snapshot", review)
+    await _Run._review(run, UpgradePlan((UpgradeStep.REPLACE,)))
+    assert review.call_args.kwargs["encryption"] == Path("/etc/keys.yaml")
+
+
+async def test_a_failed_grant_ends_the_upgrade_after_its_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Run(tmp_path, VirtualClock())
+    monkeypatch.setattr(run.admin, "api", Mock(patch=AsyncMock(side_effect=bad_request("refused"))))
+    run.grants = [set_label(Namespace(metadata={"name": "shop"}), "key", "value")]
+    with pytest.raises(MaintenanceError, match="still runs its old release"):
+        await run.replica_and_agent(dry_run=False)
+    assert run.done == ["TRY", "SNAPSHOT"]
 
 
 async def test_a_kubelet_is_no_machine_to_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

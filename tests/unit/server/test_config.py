@@ -24,7 +24,8 @@ GOOD = ReplicaConfig(
 
 def test_the_defaults_are_valid() -> None:
     GOOD.validate()
-    replace(GOOD, backup=BackupConfig("s3://bucket/prefix")).validate()
+    replace(GOOD, backup=BackupConfig("s3://bucket/prefix", recipients=Path("keys"))).validate()
+    replace(GOOD, backup=BackupConfig("file:///srv/backups")).validate()
     replace(GOOD, backup=BackupConfig("folder", interval_ms=0, snapshot_every_s=0)).validate()
     assert GOOD.me.client == "localhost:2"
 
@@ -44,6 +45,8 @@ def test_the_defaults_are_valid() -> None:
         ({"max_request_bytes": 4 << 20}, "want 1 to 3145728"),
         ({"snapshot_entries": 99}, "snapshot entries"),
         ({"audit": AuditConfig(Path("x"), "-", log_maxsize=0)}, "--audit-log-maxsize 0"),
+        ({"backup": BackupConfig("s3://bucket/x")}, "must be encrypted.*keygen.*--archive-recipients"),
+        ({"backup": BackupConfig("simplecache::sftp://host/x")}, "must be encrypted"),
         ({"backup": BackupConfig("x", interval_ms=99)}, "archive interval 99 ms"),
         ({"backup": BackupConfig("x", snapshot_every_s=4)}, "snapshots every 4 s"),
         ({"backup": BackupConfig("x", keep=KeepRules())}, "no retention rule is set"),

@@ -16,6 +16,8 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import plan
 from controlplane.recovery import encryption
 from controlplane.recovery.names import ClusterName
+from controlplane.recovery.object_store import open_objects
+from controlplane.recovery.repository import Repository, clusters_at
 from tests.unit.recovery.support import Life, damage
 
 
@@ -143,6 +145,31 @@ def test_encrypted_to_a_key_it_opens_with_that_key(live: Life, tmp_path: Path) -
     assert "1 files are encrypted" in ok("verify", live.root)
     assert qd("save", file, "--recipient", "age1nonsense").exit_code == 2
     assert qd("keygen", key).exit_code == 2
+
+
+def test_a_url_gets_only_encrypted_snapshots_but_its_plain_ones_stay_readable(live: Life, tmp_path: Path) -> None:
+    """Regression: without a recipient, all Secrets went to the bucket in plain text."""
+    url, key = f"memory://{tmp_path.name}", tmp_path / "key"
+    refused = qd("save", url)
+    assert refused.exit_code == 2
+    assert "qd snapshot keygen" in refused.stderr
+    assert "--recipients-file" in refused.stderr
+    assert clusters_at(url) == []
+    old = Repository(open_objects(url), live.repository.cluster)
+    old.save(live.snapshot_file(tmp_path / "plain"), saved_by="0.9.0")
+    assert "revision:    3" in ok("inspect", url)
+    live.put(b"newest")
+    assert ok("save", url, "-r", ok("keygen", key).strip()).strip().endswith(".age")
+    assert "revision:    4" in ok("inspect", url, "--key-file", key)
+    assert ok("verify", url, "--key-file", key).endswith("OK\n")
+
+
+def test_the_url_of_a_single_file_is_refused(live: Life, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the snapshot went to a local folder named after the URL, and the command reported success."""
+    monkeypatch.chdir(tmp_path)
+    result = qd("save", "memory://bucket/one.age", "-r", ok("keygen", "key").strip())
+    assert (result.exit_code, "must name a folder" in result.stderr) == (2, True)
+    assert not Path("memory:").exists()
 
 
 def test_what_is_to_be_run_on_each_machine_names_the_place_that_was_named(life: Life) -> None:
