@@ -15,6 +15,7 @@ from controlplane.cloud.provider import NodeGroup
 from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_fixed, waits
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workloads import daemonset_decide
+from controlplane.kube.protections import demands_of, refusal_on
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["GroupState", "ScaleUp", "asks_for_node"]
