@@ -4,6 +4,7 @@
 ``saving``        makes a consistent snapshot of volumes that pods write to
 ``copying``       the temporary copy that keeps the pause short, through ``copy_helper``
 ``quiescing``     runs hooks, and undoes their freezes through ``thaw_helper``
+``symlinks``      keeps restic inside the volumes while their pods run, through ``symlinks_helper``
 ``reading``       restores a volume
 ``relay``         connects restic to the backup gateway
 ``hooks``         the commands in Velero's annotations

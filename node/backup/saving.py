@@ -26,7 +26,7 @@ from controlplane.base.restic import Restic, ResticSnapshot
 from controlplane.kube.backups import size_text
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveResult, SaveVolumes
-from node.backup import hooks, pause
+from node.backup import hooks, pause, symlinks
 from node.backup.copying import VolumeCopy, VolumeSurvey, volume_copy
 from node.backup.quiescing import PauseLimitError, PodQuiescer, VolumeJobError, VolumeUsers
 from node.layout import Layout
@@ -120,7 +120,8 @@ class _Backup:
             await self._save_copy(survey)
         else:
             ignores_inodes = is_parent_a_copy and can_copy(survey.disguised_bytes)
-            draft = await self._upload(self.volumes, "first", ignores_inodes=ignores_inodes)
+            confined = await symlinks.confined(self.restic, [self.volumes / handle for handle in self.job.handles])
+            draft = await self._upload(confined, self.volumes, "first", ignores_inodes=ignores_inodes)
             await self.copy.adopt_draft(ignored_inodes=ignores_inodes)
             survey = await self.copy.survey(await self._mapped())
             if not survey.has_changed:
@@ -138,10 +139,10 @@ class _Backup:
     async def _mapped(self) -> set[int]:
         return await pause.mapped_inodes(self.users.containers(self.job.handles))
 
-    async def _upload(self, directory: Path, name: str, *, ignores_inodes: bool) -> ResticSnapshot:
+    async def _upload(self, restic: Restic, directory: Path, name: str, *, ignores_inodes: bool) -> ResticSnapshot:
         self.tell(f"{name} pass")
         options = [f"--tag={tag}" for tag in (*self.job.tags, f"pass={name}")] + ["--ignore-inode"] * ignores_inodes
-        snapshot = await self.restic.backup(
+        snapshot = await restic.backup(
             directory,
             self.job.handles,
             self.snapshot,
@@ -179,7 +180,7 @@ class _Backup:
                 f"application fails over{faster}"
             ) from None
         placeholders = await self.copy.build()
-        last = await self._upload(self.copy.tree, "last", ignores_inodes=True)
+        last = await self._upload(self.restic, self.copy.tree, "last", ignores_inodes=True)
         _check_complete(last)
         if last.skipped_files != placeholders:
             self.copy.drop_index()
