@@ -205,7 +205,7 @@ class VolumeJobs:
             opened: AbstractAsyncContextManager[Restic] = nullcontext(_direct_restic(repository))
         else:
             job.relay = RepositoryRelay(self._rand)
-            job.status.uses_gateway = True
+            job.status.relay_id = self._rand.token(8).hex()
             job.status.progress = "waiting for the backup gateway"
             self._changed.set()
             opened = job.relay.opened()

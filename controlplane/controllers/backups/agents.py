@@ -32,6 +32,8 @@ _CALL_S: Final = 5.0
 _SILENT_S: Final = 30.0
 _STALLED_S: Final = 600.0
 _DEADLINE_S: Final = 48 * 3_600.0
+#: Each run of a backup may store two snapshots, so a node must not get any number of runs.
+_RESTARTS_MAX: Final = 2
 
 
 @dataclass(slots=True)
@@ -40,6 +42,7 @@ class AgentJob:
 
     Attributes:
         run_id: the id by which the agent and the gateway know the job.
+        relay_id: the id with which the agent has begun to use the gateway in this run of a backup.
         turn: the last turn for a pause that the job was granted.
     """
 
@@ -50,6 +53,8 @@ class AgentJob:
     began_s: float
     heard_s: float
     advanced_s: float
+    relay_id: str = ""
+    restarts: int = 0
     turn: int = 0
     is_given_up: bool = False
     status: VolumeJobStatus = field(default_factory=lambda: VolumeJobStatus(progress="starting"))
@@ -62,12 +67,20 @@ class AgentJob:
     def has_turn(self) -> bool:
         return not self.status.done and self.turn == self.status.turn != 0
 
-    def order(self) -> VolumeJob:
+    def request(self) -> VolumeJob:
         """Return the message for the agent and the gateway."""
         message = VolumeJob()
         message.CopyFrom(self.message)
         message.id = self.run_id
         return message
+
+    def restart(self) -> None:
+        """Begin a new run of a backup. The next request cancels the old run."""
+        self.restarts += 1
+        self.run_id += "-again"
+        self.relay_id = ""
+        self.turn = 0
+        self.status = VolumeJobStatus(progress="starting again")
 
     def fail(self, why: str) -> None:
         """End the job without a result from its agent."""
@@ -83,6 +96,7 @@ class AgentJobs:
         answered_s: the time of each node's last answer.
         connected_since_s: since when each node that has answered has had sessions without an outage.
         paused: the volumes whose pods a node may have paused for a backup.
+        abandoned: the snapshots of runs that were restarted. The caller takes and deletes them.
 
     Args:
         wake: is called with the name of a node whose jobs have changed.
@@ -106,6 +120,7 @@ class AgentJobs:
         self.answered_s: dict[str, float] = {}
         self.connected_since_s: dict[str, float] = {}
         self.paused: dict[str, set[str]] = {}
+        self.abandoned: set[str] = set()
 
     def start(self, node: str, message: VolumeJob) -> AgentJob:
         """Return the job with this id. Start it if it is new."""
@@ -154,7 +169,7 @@ class AgentJobs:
         sent = self._running(name)
         request = VolumeJobsRequest(
             cluster_id=self._cluster_id(),
-            jobs=[job.order() for job in sent.values()],
+            jobs=[job.request() for job in sent.values()],
             fenced_handles=fenced,
             turns={key: job.turn for key, job in sent.items() if job.has_turn},
         )
@@ -171,13 +186,28 @@ class AgentJobs:
         self.handles[name], self.paused[name] = set(answer.handles), set(answer.paused_handles)
         self.connected_since_s[name] = now_s - answer.connected_ms / 1000
         statuses = {status.id: status for status in answer.jobs if status.id in sent}
-        users = [sent[key] for key, one in statuses.items() if one.uses_gateway and sent[key].kind in _TRANSFERS]
+        for key, status in statuses.items():
+            if sent[key].kind == "save" and not sent[key].relay_id:
+                sent[key].relay_id = status.relay_id
+        # A backup stays listed whatever the node answers, because the gateway would forget its snapshots.
+        users = [job for key, job in sent.items() if job.relay_id or _restores_through_gateway(job, statuses.get(key))]
         # The gateway is asked after the agent, so it knows each snapshot that the agent has reported.
         of_gateway = await self._gateway_statuses(node, users)
         for key, status in statuses.items():
-            if sent[key].kind in _TRANSFERS:
-                _correct(sent[key], status, of_gateway.get(key, VolumeJobStatus()), self._clock.wall_ms())
-            self._store(sent[key], status)
+            self._accept(sent[key], status, of_gateway.get(key, VolumeJobStatus()))
+
+    def _accept(self, job: AgentJob, status: VolumeJobStatus, of_gateway: VolumeJobStatus) -> None:
+        if job.relay_id and status.relay_id != job.relay_id and not job.status.done:
+            if job.restarts < _RESTARTS_MAX:  # the gateway's state belongs to the restic of the former agent
+                self.abandoned.update(one.snapshot for one in of_gateway.saved.volumes)
+                job.restart()
+                self._wake(job.node)
+                return
+            job.status.saved.CopyFrom(of_gateway.saved)
+            job.fail(f"the agent of node {job.node} has restarted {job.restarts + 1} times; see its log")
+        elif job.kind in _TRANSFERS:
+            _verify_status(job, status, of_gateway, self._clock.wall_ms())
+        self._store(job, status)
 
     async def exchange_with_gateway(self) -> None:
         """Send the gateway its own jobs, and store their statuses."""
@@ -187,7 +217,7 @@ class AgentJobs:
 
     async def _gateway_statuses(self, node: Node, jobs: Collection[AgentJob]) -> dict[str, VolumeJobStatus]:
         try:
-            return {status.id: status for status in await self.gateway.ask(node, [job.order() for job in jobs])}
+            return {status.id: status for status in await self.gateway.ask(node, [job.request() for job in jobs])}
         except ApiError as error:
             for job in jobs:
                 job.fail(str(error))
@@ -209,16 +239,20 @@ class AgentJobs:
         self.handles.get(node.metadata.name, set()).discard(handle)
 
 
-def _correct(job: AgentJob, status: VolumeJobStatus, of_gateway: VolumeJobStatus, now_ms: int) -> None:
+def _restores_through_gateway(job: AgentJob, status: VolumeJobStatus | None) -> bool:
+    return job.kind == "restore" and status is not None and bool(status.relay_id)
+
+
+def _verify_status(job: AgentJob, status: VolumeJobStatus, of_gateway: VolumeJobStatus, now_ms: int) -> None:
     """Change an agent's status so that it names only snapshots of this job, and only a time within the job."""
     made = [one.snapshot for one in of_gateway.saved.volumes]
     if of_gateway.error and (status.error or not status.done):
         status.done = True
         status.error = of_gateway.error
-    elif status.error and not status.uses_gateway:
+    elif status.error and not status.relay_id:
         status.error = f"the agent of node {job.node} is too old; upgrade it"
-    if of_gateway.progress == JOB_WAITS:
-        status.progress = JOB_WAITS
+    if of_gateway.progress:  # the agent still waits for the gateway
+        status.progress = of_gateway.progress
     if job.kind == "save" and status.done and not status.error:
         claimed = [(one.handle, one.snapshot) for one in status.saved.volumes]
         if made and claimed == [(handle, made[-1]) for handle in job.message.save.handles]:

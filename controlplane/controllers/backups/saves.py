@@ -235,6 +235,8 @@ class VolumeSaves:
     async def collect(self) -> None:
         """Record the jobs that have ended, and cancel those of volumes that have got an order. Raises FencedError."""
         term = self._term
+        term.catalog.abandoned |= term.agents.abandoned
+        term.agents.abandoned.clear()
         for save in list(self._running):
             volumes = term.inventory.volumes()
             live = [volumes.get(one.metadata.name, one) for one in save.volumes]

@@ -436,16 +436,18 @@ Global___ReadBackups: _TypeAlias = ReadBackups  # noqa: Y015
 
 @_typing.final
 class ForgetBackups(_message.Message):
-    """Deletes snapshots from the repository."""
+    """Deletes the data that no snapshot needs. The controller deletes the snapshots itself."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
     prune: _builtins.bool
-    """Also delete the data that no snapshot needs."""
+    """Ignored: the job always prunes."""
     @_builtins.property
-    def snapshots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def snapshots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ignored."""
+
     def __init__(
         self,
         *,
@@ -572,7 +574,7 @@ class VolumeJobStatus(_message.Message):
     OVER_PAUSE_LIMIT_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
     MODIFIED_MS_FIELD_NUMBER: _builtins.int
-    USES_GATEWAY_FIELD_NUMBER: _builtins.int
+    RELAY_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     done: _builtins.bool
     error: _builtins.str
@@ -585,8 +587,8 @@ class VolumeJobStatus(_message.Message):
     """SaveVolumes has failed because the pause would exceed its limit."""
     modified_ms: _builtins.int
     """The result of RetireVolume: the time of the last change in the directory, by the node's clock."""
-    uses_gateway: _builtins.bool
-    """The job waits for the backup gateway, or has used it."""
+    relay_id: _builtins.str
+    """A random id, once the job waits for the backup gateway. It changes if the agent restarts."""
     @_builtins.property
     def saved(self) -> Global___SaveResult:
         """The result of SaveVolumes."""
@@ -607,11 +609,11 @@ class VolumeJobStatus(_message.Message):
         over_pause_limit: _builtins.bool = ...,
         unreadable: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         modified_ms: _builtins.int = ...,
-        uses_gateway: _builtins.bool = ...,
+        relay_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["saved", b"saved"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable", "uses_gateway", b"uses_gateway"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "relay_id", b"relay_id", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,7 +106,7 @@ class BackupRig:
 
     def _run(self, node: str, job: VolumeJob) -> VolumeJobStatus:
         status = VolumeJobStatus(id=job.id, done=True, error="broken" if job.WhichOneof("kind") in self.failing else "")
-        status.uses_gateway = True
+        status.relay_id = "relay"
         if job.HasField("save"):  # like a failing hook, a failure leaves a snapshot
             self.saves += 1
             status.over_pause_limit = "pause" in self.failing
@@ -281,9 +281,26 @@ async def test_a_node_cannot_displace_or_prevent_backups_with_wrong_times(wrong_
 async def test_the_failure_of_an_agent_of_release_0_9_asks_for_an_upgrade() -> None:
     async with database(every_s=5) as rig:
         rig.failing = {"save"}
-        rig.forge = lambda status: status.ClearField("uses_gateway")
+        rig.forge = lambda status: status.ClearField("relay_id")
         await rig.f.pass_time(7)
         assert "too old; upgrade it" in (await rig.status()).volumes.failures["default/data-db-0"]
+
+
+async def test_a_backup_succeeds_after_a_restart_of_the_agent_and_its_earlier_snapshot_is_deleted() -> None:
+    statuses: list[VolumeJobStatus] = []
+
+    def never_end(status: VolumeJobStatus) -> None:
+        status.done = False
+        statuses.append(status)
+
+    async with database(every_s=20) as rig:
+        rig.forge = never_end
+        await rig.f.pass_time(22)
+        rig.forge = lambda _: None
+        statuses[0].relay_id = "another relay"
+        await rig.f.pass_time(13)
+        assert (rig.saves, len(await rig.backups())) == (3, 2)
+        assert rig.snapshots.keys() == {one.snapshot for one in await rig.backups()}
 
 
 async def test_old_backups_expire_and_a_claim_can_opt_out() -> None:
