@@ -94,7 +94,7 @@ class Restic:
     Attributes:
         key_hint: the id of the key that the password opens. Each other key that restic tries takes half a second.
         cache: a temporary directory for restic's cache. None: there is no cache.
-        as_root: see ``subordinate_ids``.
+        as_root: a command that runs its further arguments; see ``subordinate_ids``.
         aliases: the id under which the backup gateway shows each snapshot. Callers use only the real ids.
     """
 
@@ -277,8 +277,10 @@ class Restic:
         )
 
     async def _check_space(self) -> None:
-        """restic would fill the disk, and then retry for minutes."""
-        await asyncio.to_thread(check_space, self.location)
+        """restic would fill the disk, and then retry for minutes. Only a manager of release 0.9.0 makes an agent write
+        to a directory, so delete this method together with ``node.backup.jobs._direct_restic``."""
+        if os.path.isabs(self.location):
+            await asyncio.to_thread(check_space, self.location)
 
     def _real_id(self, snapshot: str) -> str:
         """Return the id of a snapshot that restic has reported, perhaps with only its first digits."""

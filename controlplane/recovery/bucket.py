@@ -1,4 +1,4 @@
-"""Collects the variables with which all machines reach a bucket, and turns them into options of s3fs.
+"""Collects the variables with which machines with a replica reach a bucket, and turns them into options of s3fs.
 
 restic and s3fs read different variables and files. ``qd backup enable`` therefore resolves them once, and stores one
 spelling of each. ``base.restic_location`` passes the result to restic.

@@ -2,7 +2,7 @@
 
     python -m controlplane.recovery.gateway [CA CERTIFICATE KEY]
 
-It ends when the manager closes the socket, or ends itself.
+It exits when the manager closes the socket or exits.
 """
 
 from __future__ import annotations

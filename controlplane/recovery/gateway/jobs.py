@@ -104,21 +104,24 @@ class BackupGateway:
             return
         status.progress = JOB_WAITS
         async with self._transferring:
-            status.progress = "serving the agent"
+            status.progress = "the backup gateway is opening the repository"
             await self._transfer(node, job, status, restic)
 
     async def _transfer(self, node: Node, job: VolumeJob, status: VolumeJobStatus, restic: Restic) -> None:
         loop = asyncio.get_running_loop()
 
-        def made(snapshot: str) -> None:
+        def tell(text: str) -> None:
+            status.progress = text
+
+        def on_snapshot(snapshot: str) -> None:
             loop.call_soon_threadsafe(lambda: status.saved.volumes.add(snapshot=snapshot))
 
         purpose = f"view\0{node.metadata.name}\0{job.id}".encode()
         password = hmac.digest(self._settings.key.encode(), purpose, "sha256").hex()
         grant = RepositoryGrant(job_id=job.id, password=password)
-        with closing(VolumeTransfer(node, grant, await self._open(), self._agents, self._clock)) as transfer:
+        with closing(VolumeTransfer(node, grant, await self._open(), self._agents, self._clock, tell)) as transfer:
             if job.HasField("save"):
-                await transfer.save(job.save, restic, made)
+                await transfer.save(job.save, restic, on_snapshot)
             else:
                 await transfer.restore(job.restore.source)
 

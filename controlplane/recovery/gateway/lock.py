@@ -27,17 +27,16 @@ class SharedLock:
     def __init__(self, repository: VolumeRepository, clock: Clock) -> None:
         self._repository = repository
         self._clock = clock
-        self._mutex = threading.Lock()
+        self._mutex = threading.RLock()
         self._name = ""
-        self._is_released = False
+        self._is_closed = False
 
     def create(self) -> None:
-        """Store the lock. It counts only if :meth:`has_rival` is false afterwards."""
+        """Store the lock. It counts only if :meth:`finds_exclusive_lock` is false afterwards."""
         with self._mutex:
-            self._replace()
+            self._name = self._write()
 
-    def has_rival(self) -> bool:
-        """Whether the repository has an exclusive lock."""
+    def finds_exclusive_lock(self) -> bool:
         shared = {self._name}
         while unread := set(self._repository.names("locks")) - shared:  # the owner of a lock may replace it meanwhile
             for name in unread:
@@ -49,7 +48,7 @@ class SharedLock:
     def _is_exclusive(self, name: str) -> bool:
         try:
             return bool(self._repository.read_document("locks", name).get("exclusive"))
-        except ResticError:  # restic also ignores a damaged lock
+        except ResticError:  # restic 0.14 also ignores a damaged lock
             return False
         except StorageError:
             if name in self._repository.names("locks"):
@@ -58,30 +57,39 @@ class SharedLock:
 
     @contextmanager
     def renewed(self) -> Iterator[None]:
-        """Renew the lock, and prove that it has existed without a gap. It is not released during the block."""
+        """Renew the lock, and keep it during the block, even if the job is cancelled."""
         with self._mutex:
-            if self._name not in self._repository.names("locks"):
-                raise ResticError("the backup has lost its lock, so a prune may have deleted its data")
-            self._replace()
+            self.renew()
             yield
 
-    def withdraw(self) -> None:
-        """Remove the lock for now."""
+    def renew(self) -> None:
+        """Replace the lock, and prove that it has existed without a gap. Once it is lost, every call fails."""
+        with self._mutex:
+            new = self._write()
+            needless = new
+            try:
+                # A prune that starts from now on sees the new lock. An earlier one has had to remove the old lock.
+                if self._name not in self._repository.names("locks"):
+                    raise ResticError("the backup has lost its lock, so a prune may have deleted its data")
+                needless = self._name
+                self._name = new
+            finally:
+                self._repository.remove_lock(needless)
+
+    def remove(self) -> None:
+        """Remove the lock. :meth:`create` can store it again."""
         with self._mutex:
             if self._name:
                 self._repository.remove_lock(self._name)
 
-    def release(self) -> None:
-        """Remove the lock for good, even if another thread is about to create it."""
-        self._is_released = True
-        self.withdraw()
+    def close(self) -> None:
+        """Remove the lock, and refuse to store it again, even if another thread is about to."""
+        self._is_closed = True
+        self.remove()
 
-    def _replace(self) -> None:
-        if self._is_released:
+    def _write(self) -> str:
+        if self._is_closed:
             raise ResticError("the backup was cancelled")
-        old = self._name
         time = moment_text(self._clock.wall_ms())
         lock = {"time": time, "exclusive": False, "hostname": socket.gethostname(), "pid": os.getpid()}
-        self._name = self._repository.write_document("locks", lock)
-        if old:
-            self._repository.remove_lock(old)
+        return self._repository.write_document("locks", lock)

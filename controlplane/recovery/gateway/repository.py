@@ -1,17 +1,22 @@
 """The real repository of restic in a place.
 
 All methods block, and may run in several threads at once. They raise StorageError or ResticError.
+
+A failed request is retried for two minutes. That is safe, because the name of a file is the hash of its content.
 """
 
 from __future__ import annotations
 
+import errno
+import logging
 import struct
 import threading
+import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from controlplane.base.errors import StorageError
 from controlplane.base.rand import Rand
@@ -23,10 +28,17 @@ from controlplane.recovery.place import BackupPlace
 
 __all__ = ["BlobIndex", "VolumeRepository"]
 
+log = logging.getLogger("quarterdeck.backup")
+
+T = TypeVar("T")
+
 _FOLDER: Final = "volumes"
 _VERSION_MAX: Final = 2
 _READS_AT_ONCE: Final = 8
 _POSITION: Final = struct.Struct("<32sIII")
+_RETRY_DELAYS_S: Final = (1, 2, 4, 8, 15, 30, 60)
+_LASTING_ERRORS: Final = (FileNotFoundError, NotADirectoryError, PermissionError)
+_LASTING_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 
 
 class BlobIndex:
@@ -52,7 +64,11 @@ class BlobIndex:
 
 
 class VolumeRepository:
-    """Opens the repository. All jobs share one instance, because the key and the index take seconds to load."""
+    """Opens the repository. All jobs share one instance, because the key and the index take seconds to load.
+
+    Attributes:
+        reads: the number of successful reads, which serves as a sign of progress.
+    """
 
     def __init__(self, settings: BackupSettings, rand: Rand) -> None:
         self._settings = settings
@@ -60,6 +76,7 @@ class VolumeRepository:
         self._rand = rand
         self._index = BlobIndex()
         self._index_lock = threading.Lock()
+        self.reads = 0
         self._key = self._find_key()
         self.config = self._key.read_document(self._read("config"), self._locate("config"))
         if self.config["version"] > _VERSION_MAX:
@@ -76,11 +93,14 @@ class VolumeRepository:
         return self._place.locate(f"{_FOLDER}/{name}")
 
     def _read(self, name: str) -> bytes:
-        return self._place.read(f"{_FOLDER}/{name}")
+        data = _retrying(lambda: self._place.read(f"{_FOLDER}/{name}"))
+        self.reads += 1
+        return data
 
     def names(self, folder: str) -> list[str]:
         """List the files of a folder, without the temporary files of restic."""
-        return [one.name for one in self._place.listing(f"{_FOLDER}/{folder}") if len(one.name) == 64]
+        files = _retrying(lambda: self._place.listing(f"{_FOLDER}/{folder}"))
+        return [one.name for one in files if len(one.name) == 64]
 
     def read_document(self, folder: str, name: str) -> Any:
         return self._key.read_document(self._read(f"{folder}/{name}"), self._locate(f"{folder}/{name}"))
@@ -111,7 +131,9 @@ class VolumeRepository:
         """Read blobs of one pack in one request, and decrypt them."""
         name = _pack_file(pack)
         start = min(blob.offset for blob in blobs)
-        data = self._place.read_part(f"{_FOLDER}/{name}", start, max(blob.end for blob in blobs) - start)
+        length = max(blob.end for blob in blobs) - start
+        data = _retrying(lambda: self._place.read_part(f"{_FOLDER}/{name}", start, length))
+        self.reads += 1
         with parsing(self._locate(name)):
             return [(blob, self._key.decrypt(data[blob.offset - start : blob.end - start])) for blob in blobs]
 
@@ -160,14 +182,37 @@ class VolumeRepository:
         return file_id(data)
 
     def remove_lock(self, name: str) -> None:
-        self._place.remove(f"{_FOLDER}/locks/{name}")
+        _retrying(lambda: self._place.remove(f"{_FOLDER}/locks/{name}"))
 
     def _encrypt(self, plain: bytes) -> bytes:
         return self._key.encrypt(plain, self._rand.token(NONCE_BYTES))
 
     def _write(self, name: str, data: bytes | bytearray) -> None:
-        with self._place.writing(f"{_FOLDER}/{name}") as file:
-            file.write(data)
+        def write() -> None:
+            with self._place.writing(f"{_FOLDER}/{name}") as file:
+                file.write(data)
+
+        _retrying(write)
+
+
+def _retrying(request: Callable[[], T]) -> T:
+    for delay_s in _RETRY_DELAYS_S:
+        try:
+            return request()
+        except StorageError as error:
+            if not _may_pass(error):
+                raise
+            log.warning("event=backup_request_failed retry_in_s=%s reason=%r", delay_s, str(error))
+        time.sleep(delay_s)
+    return request()
+
+
+def _may_pass(error: StorageError) -> bool:
+    """An error without a cause comes from a check of our own, such as that of the mount."""
+    cause = error.__cause__
+    if isinstance(cause, OSError):
+        return not isinstance(cause, _LASTING_ERRORS) and cause.errno not in _LASTING_ERRNOS
+    return cause is not None
 
 
 def _pack_file(pack: str) -> str:

@@ -10,8 +10,9 @@ import base64
 import hashlib
 import json
 import struct
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
@@ -34,8 +35,9 @@ INDEX_BLOBS: Final = 50_000
 
 _MAC_BYTES: Final = 16
 _KINDS: Final = {DATA: "data", TREE: "tree"}
-#: restic cuts files into smaller parts. A tree of this size describes about a million files of one directory.
-_CONTENT_BYTES_MAX: Final = {DATA: 8 * MIB, TREE: 512 * MIB}
+#: The keys through which a tree refers to blobs.
+_REFERENCE_KEYS: Final = frozenset({"nodes", "content", "subtree"})
+_LARGE_BYTES: Final = 16 * MIB
 _DOCUMENT_BYTES_MAX: Final = 512 * MIB
 _HEADER_BYTES_MAX: Final = 16 * MIB
 _HEADER_LENGTH: Final = struct.Struct("<I")
@@ -43,6 +45,8 @@ _PLAIN_ENTRY: Final = struct.Struct("<BI32s")
 _COMPRESSED_ENTRY: Final = struct.Struct("<BII32s")
 #: The first byte of a compressed document, and the bit of a compressed blob's type.
 _COMPRESSED: Final = 2
+
+_large_blob_lock: Final = threading.Lock()
 
 
 class Blob(NamedTuple):
@@ -128,11 +132,13 @@ class RepositoryKey:
         cipher = Cipher(algorithms.AES(self.secret[32:48]), modes.ECB())  # noqa: S305 - one block, as Poly1305-AES says
         return self.secret[48:] + cipher.encryptor().update(nonce)
 
-    def read_document(self, data: bytes, what: str) -> Any:
+    def read_document(self, data: bytes, what: str, bytes_max: int = _DOCUMENT_BYTES_MAX) -> Any:
         """Decrypt and parse the configuration, an index, a snapshot or a lock."""
         with parsing(what):
             plain = self.decrypt(data)
-            return json.loads(_decompress(plain[1:], _DOCUMENT_BYTES_MAX) if plain[0] == _COMPRESSED else plain)
+            if len(plain) > bytes_max:
+                raise ValueError(f"it has more than {bytes_max} bytes")
+            return json.loads(_decompress(plain[1:], bytes_max) if plain[0] == _COMPRESSED else plain)
 
 
 def document(value: object, *, compress: bool) -> bytes:
@@ -152,12 +158,19 @@ def _decompress(frame: bytes, bytes_max: int) -> bytes:
         raise ValueError(str(error)) from error
 
 
+def content_size(blob: Blob, plain: bytes) -> int:
+    return blob.content_bytes or len(plain)
+
+
+def memory_for(blob: Blob, plain: bytes) -> AbstractContextManager[object]:
+    """Let only one thread of all jobs work on a large blob. Parsing a tree takes a multiple of its size."""
+    return _large_blob_lock if content_size(blob, plain) > _LARGE_BYTES else nullcontext()
+
+
 def content_of(blob: Blob, plain: bytes) -> bytes:
     """Decompress a decrypted blob, and verify its hash."""
     with parsing(f"the blob {blob.name[1:5].hex()}"):
-        size = blob.content_bytes or len(plain)
-        if size > _CONTENT_BYTES_MAX[blob.kind]:
-            raise ValueError(f"it has more than {_CONTENT_BYTES_MAX[blob.kind] // MIB} MiB")
+        size = content_size(blob, plain)
         content = _decompress(plain, size) if blob.content_bytes else plain
         if len(content) != size or hashlib.sha256(content).digest() != blob.name[1:]:
             raise ValueError("its content does not match its hash")
@@ -166,17 +179,25 @@ def content_of(blob: Blob, plain: bytes) -> bytes:
 
 def references_of(tree: bytes) -> set[bytes]:
     """Return the names of the blobs to which a tree refers."""
-
-    def needed(values: dict[str, Any]) -> dict[str, Any]:  # the other values would take most of the memory
-        return {key: values[key] for key in ("nodes", "content", "subtree") if values.get(key)}
-
     with parsing("a directory of the backup"):
-        nodes = json.loads(tree, object_hook=needed).get("nodes", ())
+        nodes = json.loads(tree, object_pairs_hook=_references_only).get("nodes", ())
         names = {DATA + bytes.fromhex(part) for node in nodes for part in node.get("content", ())}
         names |= {tree_name(node["subtree"]) for node in nodes if "subtree" in node}
         if any(len(name) != 33 for name in names):
             raise ValueError("it has an invalid hash")
     return names
+
+
+def _references_only(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Drop the other values of a JSON object, which would take most of the memory. Raises ValueError for a key that
+    restic would read differently: Go ignores the case of keys, and merges the values of a repeated key."""
+    found = {}
+    for key, value in pairs:
+        if key.casefold() in _REFERENCE_KEYS:
+            if key in found or key not in _REFERENCE_KEYS:
+                raise ValueError(f"it has the ambiguous key {key!r}")
+            found[key] = value
+    return {key: value for key, value in found.items() if value}
 
 
 def unpack(pack: bytes | bytearray, key: RepositoryKey) -> Iterator[tuple[Blob, bytes]]:

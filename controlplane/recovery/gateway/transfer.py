@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
@@ -47,6 +47,7 @@ _CALLS_AT_ONCE: Final = 3
 _PART_BYTES: Final = MIB
 _AGAIN_S: Final = 0.5
 _FAILURES_MAX: Final = 60
+_REPORT_S: Final = 1.0
 #: restic waits this long between storing its lock and looking for others, because listings may lag.
 _LOCK_SETTLES_S: Final = 0.2
 
@@ -76,13 +77,18 @@ def answer_request(
 @dataclass(slots=True)
 class VolumeTransfer:
     """One job of a node. :meth:`save` and :meth:`restore` run until they are cancelled, or raise QuarterdeckError or
-    OSError. Call :meth:`close` at the end."""
+    OSError. Call :meth:`close` at the end.
+
+    Attributes:
+        tell: receives the progress while the node waits for its view, and then an empty text.
+    """
 
     node: Node
     grant: RepositoryGrant
     repository: VolumeRepository
     agents: Agents
     clock: Clock
+    tell: Callable[[str], None]
     #: Each job has its own threads, so that it cannot delay the others.
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_CALLS_AT_ONCE + 1))
 
@@ -92,22 +98,42 @@ class VolumeTransfer:
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
+    @contextmanager
+    def _reporting_reads(self) -> Iterator[None]:
+        """The reads of other jobs count too, because this job may wait for their loading of the index."""
+        before = self.repository.reads
+
+        async def report() -> None:
+            while True:
+                self.tell(f"the backup gateway is preparing: read {self.repository.reads - before} files")
+                await self.clock.sleep(_REPORT_S)
+
+        reporting = asyncio.create_task(report())
+        try:
+            yield
+        finally:
+            reporting.cancel()
+            self.tell("")
+
     async def restore(self, source: SavedVolume) -> None:
         with closing(RepositoryView(self.repository, self.grant.password)) as view:
-            index = await self._in_thread(self.repository.load_index)
-            show = partial(view.show_snapshot, index, source.snapshot, [source.handle], with_data=True)
-            self.grant.snapshots[source.snapshot] = await self._in_thread(show)
+            with self._reporting_reads():
+                index = await self._in_thread(self.repository.load_index)
+                show = partial(view.show_snapshot, index, source.snapshot, [source.handle], with_data=True)
+                self.grant.snapshots[source.snapshot] = await self._in_thread(show)
             await self._serve(view, None)
 
-    async def save(self, job: SaveVolumes, restic: Restic, made: Callable[[str], object]) -> None:
+    async def save(self, job: SaveVolumes, restic: Restic, on_snapshot: Callable[[str], object]) -> None:
         lock = SharedLock(self.repository, self.clock)
         try:
-            await self._in_thread(self.repository.check_space)
+            await self._in_thread(self.repository.check_space)  # so that the job fails before it pauses a pod
             await self._acquire(lock, restic)
-            index = await self._in_thread(self.repository.load_index)
-            with closing(await self._in_thread(partial(self._view_of_parent, job, index))) as view:
+            with self._reporting_reads():
+                index = await self._in_thread(self.repository.load_index)
+                view = await self._in_thread(partial(self._view_of_parent, job, index))
+            with closing(view):
                 name = self.node.metadata.name
-                uploads = BackupUploads(job, name, self.repository, index, view, lock, self.clock, made)
+                uploads = BackupUploads(job, name, self.repository, index, view, lock, self.clock, on_snapshot)
                 await run_until_first(self._serve(view, uploads), self._keep_locked(uploads))
         finally:
             with keep_cancellation():
@@ -115,19 +141,19 @@ class VolumeTransfer:
 
     async def _release(self, lock: SharedLock) -> None:
         try:
-            await self._in_thread(lock.release)
-        except StorageError as error:  # the job's own error says more
+            await self._in_thread(lock.close)
+        except StorageError as error:  # this must not change the job's result; the next prune removes a stale lock
             log.warning("event=backup_lock_stays reason=%r", str(error))
 
     async def _acquire(self, lock: SharedLock, restic: Restic) -> None:
         for _ in range(2):
             await self._in_thread(lock.create)
             await self.clock.sleep(_LOCK_SETTLES_S)
-            if not await self._in_thread(lock.has_rival):
+            if not await self._in_thread(lock.finds_exclusive_lock):
                 return
-            await self._in_thread(lock.withdraw)
+            await self._in_thread(lock.remove)
             await restic.run("cat", "config")  # removes an abandoned lock, or raises an error that names its owner
-        raise ResticError(f"{restic.location} is already locked by restic")
+        raise ResticError(f"{restic.location} is already locked by restic; repeat the backup when that has ended")
 
     async def _keep_locked(self, uploads: BackupUploads) -> None:
         while True:

@@ -1,7 +1,7 @@
 """Verifies what restic on a node uploads, and adds it to the real repository.
 
-The gateway writes each pack, index and snapshot anew. From the node, it takes only blobs that match their hashes, and
-the name of a snapshot's top directory.
+The gateway compresses each blob anew, and writes each pack, index and snapshot anew. From the node, it takes only
+contents that match their hashes, and the name of a snapshot's top directory.
 """
 
 from __future__ import annotations
@@ -11,20 +11,29 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.base import compression
 from controlplane.base.clock import Clock
+from controlplane.base.limits import MIB
 from controlplane.base.restic import ResticError
 from controlplane.kube.backups import moment_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveVolumes
 from controlplane.recovery.gateway import restic_format
 from controlplane.recovery.gateway.lock import SharedLock
 from controlplane.recovery.gateway.repository import BlobIndex, VolumeRepository
-from controlplane.recovery.gateway.restic_format import DATA, INDEX_BLOBS, TREE, Blob, file_id, parsing
+from controlplane.recovery.gateway.restic_format import DATA, INDEX_BLOBS, PACK_BYTES_MAX, TREE, Blob, file_id, parsing
 from controlplane.recovery.gateway.view import RepositoryView
 
 __all__ = ["BackupUploads"]
 
 #: One for each pass of a backup.
 _SNAPSHOTS_MAX: Final = 2
+_SNAPSHOT_BYTES_MAX: Final = MIB
+#: restic cuts files into smaller parts. A tree of this size describes about a million files of one directory.
+_CONTENT_BYTES_MAX: Final = {DATA: 8 * MIB, TREE: 512 * MIB}
+#: restic fills a pack with 16 MiB of compressed trees. The limit allows for 250 times as much text.
+_PACK_TREES_BYTES_MAX: Final = 4_096 * MIB
+#: The limit for the blobs of one pack, which may grow when they are compressed anew.
+_STORED_BYTES_MAX: Final = 2 * PACK_BYTES_MAX
 #: A blob has a small file, or about a mebibyte of a large one. Each takes about 500 bytes of memory during a job.
 _BLOBS_MAX: Final = 20_000_000
 _PASS_TAGS: Final = ("pass=first", "pass=last")
@@ -37,7 +46,7 @@ class BackupUploads:
 
     Attributes:
         index: the index of the real repository, which must have been loaded under ``lock``.
-        made: receives the id of each new snapshot.
+        on_snapshot: receives the id of each new snapshot.
     """
 
     job: SaveVolumes
@@ -47,10 +56,10 @@ class BackupUploads:
     view: RepositoryView
     lock: SharedLock
     clock: Clock
-    made: Callable[[str], object]
+    on_snapshot: Callable[[str], object]
     _mutex: threading.RLock = field(default_factory=threading.RLock)
     #: The new packs that no index file lists yet.
-    _unlisted: dict[str, list[Blob]] = field(default_factory=dict)
+    _unindexed: dict[str, list[Blob]] = field(default_factory=dict)
     #: The blobs to which uploaded trees refer, and which the node has yet to upload.
     _awaited: set[bytes] = field(default_factory=set)
     #: The real id of each snapshot, by its id in the view.
@@ -65,35 +74,51 @@ class BackupUploads:
         parts = [(blob, plain) for blob, plain in blobs if blob.kind == DATA and blob.name not in self.index]
         packs = dict(self.repository.write_pack(one) for one in (trees, parts) if one)
         with self._mutex:
-            self._unlisted |= packs
+            self._unindexed |= packs
             self._awaited |= references - self.view.known
             self.view.show_uploaded(blobs)
             self._awaited -= {blob.name for blob, _ in blobs}
-            if len(self.view.known) + len(self._awaited) > _BLOBS_MAX:
-                raise ResticError(f"the volumes have more than {_BLOBS_MAX:,} files, or mebibytes of large files")
-            if sum(map(len, self._unlisted.values())) >= INDEX_BLOBS:
+            _check_count(len(self.view.known) + len(self._awaited))
+            if sum(map(len, self._unindexed.values())) >= INDEX_BLOBS:
                 self.write_index()
 
     def _verify(self, data: bytearray) -> tuple[list[tuple[Blob, bytes]], set[bytes]]:
         """Return the new blobs of a pack, and the names to which its trees refer."""
         blobs = {}
         references: set[bytes] = set()
+        trees_bytes = 0
+        stored_bytes = 0
         for blob, plain in restic_format.unpack(data, self.view.key):
-            if blob.content_bytes and not self.repository.can_compress:
-                raise ResticError("an uploaded blob is compressed, which the repository's format does not allow")
-            content = restic_format.content_of(blob, plain)
+            size = restic_format.content_size(blob, plain)
             if blob.kind == TREE:
-                references |= restic_format.references_of(content)
+                trees_bytes += size
+            _check_sizes(blob, size, trees_bytes)
+            with restic_format.memory_for(blob, plain):
+                stored, referred = self._verify_blob(blob, plain)
+            references |= referred
+            _check_count(len(references))
             if blob.name not in self.view.known:
-                blobs[blob.name] = blob, plain
+                blobs[blob.name] = blob, stored
+                stored_bytes += len(stored)
+            if stored_bytes > _STORED_BYTES_MAX:
+                raise ResticError(f"an uploaded pack would take more than {_STORED_BYTES_MAX // MIB} MiB")
         return list(blobs.values()), references
+
+    def _verify_blob(self, blob: Blob, plain: bytes) -> tuple[bytes, set[bytes]]:
+        """Return the bytes to store, and the names to which the blob refers."""
+        if blob.content_bytes and not self.repository.can_compress:
+            raise ResticError("an uploaded blob is compressed, which the repository's format does not allow")
+        content = restic_format.content_of(blob, plain)
+        references = restic_format.references_of(content) if blob.kind == TREE else set()
+        # The node's frame is never stored, because libzstd accepts some invalid frames that restic cannot read.
+        return compression.compress(content) if blob.content_bytes else content, references
 
     def write_index(self) -> None:
         """Renew the lock, and list the new packs. If this job fails, the next one need not store them again."""
         with self._mutex, self.lock.renewed():
-            if self._unlisted:
-                self.repository.write_document("index", restic_format.index_of(self._unlisted))
-            self._unlisted = {}
+            if self._unindexed:
+                self.repository.write_document("index", restic_format.index_of(self._unindexed))
+            self._unindexed = {}
 
     def add_snapshot(self, data: bytes) -> str:
         """Store a snapshot, and return its real id. A repeated upload gets the same answer."""
@@ -105,7 +130,7 @@ class BackupUploads:
     def _store_snapshot(self, data: bytes) -> str:
         if len(self._snapshots) >= _SNAPSHOTS_MAX:
             raise ResticError(f"the node has sent more than {_SNAPSHOTS_MAX} snapshots for one backup")
-        theirs = self.view.key.read_document(data, "an uploaded snapshot")
+        theirs = self.view.key.read_document(data, "an uploaded snapshot", _SNAPSHOT_BYTES_MAX)
         with parsing("an uploaded snapshot"):
             root = restic_format.tree_name(theirs["tree"])
             tags = [*self.job.tags, *(tag for tag in _PASS_TAGS if tag in theirs.get("tags", ()))]
@@ -122,5 +147,27 @@ class BackupUploads:
         }
         with self.lock.renewed():
             snapshot_id = self.repository.write_document("snapshots", snapshot)
-        self.made(snapshot_id)
+        self.on_snapshot(snapshot_id)  # first, so that the controller deletes the snapshot if the job fails now
+        self.lock.renew()  # the write may have stalled until the lock was removed as stale
         return snapshot_id
+
+
+def _check_sizes(blob: Blob, size: int, trees_bytes: int) -> None:
+    """Refuse a blob before it is decompressed. ``trees_bytes`` is the size of its pack's trees so far."""
+    if blob.kind not in _CONTENT_BYTES_MAX:
+        raise ResticError("an uploaded pack has a blob of an unknown type")
+    if size > _CONTENT_BYTES_MAX[blob.kind]:
+        limit = f"more than {_CONTENT_BYTES_MAX[blob.kind] // MIB} MiB"
+        if blob.kind == TREE:
+            raise ResticError(f"a directory has too many entries; split it (its list takes {limit})")
+        raise ResticError(f"an uploaded part of a file has {limit}")
+    if trees_bytes > _PACK_TREES_BYTES_MAX:
+        raise ResticError(f"an uploaded pack has more than {_PACK_TREES_BYTES_MAX // MIB} MiB of lists of files")
+
+
+def _check_count(blobs: int) -> None:
+    if blobs > _BLOBS_MAX:
+        raise ResticError(
+            f"the volumes have more than {_BLOBS_MAX:,} blobs (small files, or 1 MiB parts of large files); split the "
+            "volumes among pods"
+        )

@@ -61,7 +61,7 @@ class RepositoryView:
         #: The blobs that the node may read, by their real pack.
         self._readable: dict[str, list[Blob]] = defaultdict(list)
         #: The blobs that no index file of the view lists yet, each with its pack.
-        self._unlisted: list[tuple[str, Blob]] = []
+        self._unindexed: list[tuple[str, Blob]] = []
         self._keep("config", self._encrypt(restic_format.document(repository.config, compress=False)))
         self._add_file("keys", self.key.key_file(password))
 
@@ -84,7 +84,7 @@ class RepositoryView:
             pack, blob = index.find(name)[0]
             if with_data:
                 self._readable[pack].append(blob)
-                self._unlisted.append((pack, blob))
+                self._unindexed.append((pack, blob))
             else:
                 self._list_hash(name)
         self.known |= names
@@ -99,7 +99,8 @@ class RepositoryView:
             for batch in self._repository.read_trees(index, trees):
                 self._add_trees(batch)
                 for blob, plain in batch:
-                    names |= restic_format.references_of(content_of(blob, plain))
+                    with restic_format.memory_for(blob, plain):
+                        names |= restic_format.references_of(content_of(blob, plain))
             names -= found
             found |= names
         return found
@@ -118,12 +119,12 @@ class RepositoryView:
         self._add_file("snapshots", data)
 
     def _list_hash(self, name: bytes) -> None:
-        self._unlisted.append((_NO_PACK, Blob(name, 0, 64, 0)))
+        self._unindexed.append((_NO_PACK, Blob(name, 0, 64, 0)))
 
     def _add_trees(self, trees: Iterable[tuple[Blob, bytes]]) -> None:
         blobs, data = restic_format.lay_out((blob, self._encrypt(plain)) for blob, plain in trees)
         pack = self._add_file("data", bytes(data))
-        self._unlisted += [(pack, blob) for blob in blobs]
+        self._unindexed += [(pack, blob) for blob in blobs]
 
     def _add_document(self, folder: str, value: object) -> str:
         plain = restic_format.document(value, compress=self._repository.can_compress)
@@ -156,12 +157,12 @@ class RepositoryView:
             return {name: size for (parent, _, name), size in paths if parent == folder and name}
 
     def _write_index(self) -> None:
-        for start in range(0, len(self._unlisted), INDEX_BLOBS):
+        for start in range(0, len(self._unindexed), INDEX_BLOBS):
             packs = defaultdict(list)
-            for pack, blob in self._unlisted[start : start + INDEX_BLOBS]:
+            for pack, blob in self._unindexed[start : start + INDEX_BLOBS]:
                 packs[pack].append(blob)
             self._add_document("index", restic_format.index_of(packs))
-        self._unlisted = []
+        self._unindexed = []
 
     def read(self, path: str, offset: int, length: int) -> bytes | None:
         """Return a part of a file, or None if the view lacks it. The length 0 means the rest of the file."""

@@ -154,7 +154,7 @@ async def test_a_backup_and_a_prune_exclude_each_other(tmp_path: Path) -> None:
     lock.create()
     with pytest.raises(AssertionError, match="already locked"):
         await restic_alone(settings, "prune")
-    lock.release()
+    lock.close()
     async with agent_of(settings, tmp_path) as agent:
         agent.write("data", {"file": b"x"})
         for age_s, error in ((0, "already locked by restic on lost"), (700, "")):
