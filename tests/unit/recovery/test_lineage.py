@@ -13,6 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.enable import _take_place
 from controlplane.cli.server_restore import restore_cluster
 from controlplane.cli.snapshot.source import Source
+from controlplane.holes.decision import OldAccess
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.pki import Pki
 from controlplane.machine.backups import ClusterKeys, save_keys, save_keys_in
@@ -56,7 +57,7 @@ class SharedPlace:
     async def restore(self):
         """Restore a machine, and return its authority."""
         source, options = Source(self.url, key_file=self.key), {"name": "n1", "address": "127.0.0.1"}
-        await restore_cluster(source, None, options, self.folder / "n1", new_authority=False)
+        await restore_cluster(source, None, options, self.folder / "n1", new_authority=False, old_access=OldAccess.END)
         return (self.folder / "n1/pki/ca.crt").read_text()
 
 

@@ -23,7 +23,7 @@ async def test_a_replica_registers_its_own_apis_and_follows_those_of_others() ->
             made.append(Forwarding(cluster.api, cluster.kv, env.caches, env.clock, env.rand))
         return made[0].controllers(refresh, lambda: b"authority")[number](env)
 
-    replica = Replica(cluster, [lambda env, number=number: controller(env, number) for number in range(3)])
+    replica = Replica(cluster, [lambda env, number=number: controller(env, number) for number in range(4)])
     (forwarding,) = made
     try:
         await replica.lead()
