@@ -30,7 +30,7 @@ async def kubectl() -> AsyncIterator[Kubectl]:
         made.status.addresses.add(type="InternalIP", address="127.0.0.1")
         made.status.daemonEndpoints.kubeletEndpoint.Port = agent.port
         await site.cluster.create(made)
-        await site.cluster.create(pod("web", node="n1"))
+        worker.pod = await site.cluster.create(pod("web", node="n1"))
         async with connected(site) as client:
             yield client
     await agents.close()
