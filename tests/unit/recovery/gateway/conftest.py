@@ -1,3 +1,5 @@
+"""The fixture that the tests of the backup gateway share."""
+
 from __future__ import annotations
 
 from collections.abc import Iterator
