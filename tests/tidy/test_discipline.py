@@ -27,6 +27,7 @@ ALLOWED = (
     "controlplane/cli/",
     "controlplane/local/",
     "controlplane/machine/unit.py",
+    "controlplane/recovery/gateway/repository.py",  # threads of a separate process, which cannot await a Clock
     "node/backup/copy_helper.py",  # a separate process, which compares the times that the kernel gives files
     "node/backup/thaw_helper.py",  # a separate process, which must work without the agent
     "node/runtime/terminal_helper.py",  # a separate process without our packages, which writes the times of log lines
