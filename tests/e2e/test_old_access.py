@@ -70,7 +70,7 @@ def assert_asks(qd, *words):
         assert text in done.stderr
 
 
-def test_a_start_and_each_restore_ask_first_and_grant_only_what_the_owner_chooses(qd):
+def test_local_up_and_restores_of_old_data_need_the_option_old_access(qd):
     before = stored_files(qd)
     assert_asks(qd, "local", "up")
     assert_asks(qd, "local", "start", "r1")

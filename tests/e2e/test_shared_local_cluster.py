@@ -14,7 +14,7 @@ COMMAND = "kubectl label namespace default pod-security.kubernetes.io/enforce=pr
 JOB = str(WEB.with_name("job.yaml"))
 
 
-def test_a_new_user_turns_the_default_on_and_the_owner_is_told_how_to_go_on(tmp_path: Path) -> None:
+def test_issuing_a_user_enforces_baseline_and_prints_the_label_command(tmp_path: Path) -> None:
     with cluster_up(tmp_path, "--replicas", "1", "--nodes", "1", "--port-base", "29500", "--apply", str(WEB)) as qd:
         said = qd.ok("certs", "issue", "user", "alice", "--role", "edit", "-n", "default").stderr
         assert "deployment default/web will get no new pods" in said

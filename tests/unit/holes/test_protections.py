@@ -64,7 +64,7 @@ def test_the_grant_removes_the_fields_from_the_template(workload, removed):
         (deployment(initContainers=[LIMITED]), "raise that limit"),
     ],
 )
-def test_without_a_grant_the_owner_is_told_what_to_do(obj, advice):
+def test_a_reliance_without_a_grant_names_its_remedy(obj, advice):
     (reliance,) = found(obj)
     assert reliance.grant is None
     assert advice in reliance.effect

@@ -100,7 +100,7 @@ def test_the_processes_lack_no_flag_of_a_new_cluster(release, tmp_path):
         assert founded - upgraded <= OPTIONAL_FLAGS
 
 
-def test_the_review_lists_what_the_upgrade_takes_away(release):
+def test_the_review_lists_the_user_without_a_role_and_the_host_pod(release):
     found = review_snapshot(release / "saved.snapshot", [user("bob")], local_folder=None, encryption=None)
     assert {one.subject: one.grant.kind for one in found if one.needs_decision} == {
         "user bob": "ClusterRoleBinding",

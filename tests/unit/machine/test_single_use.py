@@ -85,6 +85,6 @@ async def test_a_revoked_token_does_not_admit_even_the_machine_that_has_used_it(
 
 
 @pytest.mark.parametrize(("role", "admits"), [(REPLICA, False), (NODE, True)])
-def test_of_the_tokens_of_0_9_0_only_those_for_nodes_stay_usable(role, admits):
+def test_node_tokens_of_0_9_0_stay_valid_but_replica_tokens_do_not(role, admits):
     value = {"version": 1, "sha256": "00", "allows": [role], "until_ms": 1, "generation": 0, "ttl_s": 60}
     assert StoredToken.decode(PREFIX + b"abcdef", json.dumps(value).encode()).admits("a") == admits

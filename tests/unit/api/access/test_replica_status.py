@@ -28,7 +28,7 @@ class Operator(operator_pb2_grpc.OperatorServicer):
         return WHOLE
 
 
-async def test_only_users_who_may_do_everything_read_findings_and_callers(tmp_path: Path) -> None:
+async def test_findings_and_callers_in_the_status_need_full_access(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     await gate.cluster.start()
     guard = AuthorizationInterceptor()
