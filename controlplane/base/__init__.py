@@ -1,7 +1,7 @@
 """The lowest layer: parts that several packages need, and that know neither Raft nor Kubernetes' objects.
 
 Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every module uses. ``failure_timings`` has
-the times of all failure detectors.
+the times of all failure detectors, and ``patience`` the rule by which they grow while a party is slow.
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
   ``failpoints``, ``stderr_copy``, ``log_files``; other systems than Linux: ``system``.
