@@ -70,8 +70,9 @@ _RESTART_S_MAX: Final = 10.0
 _STEADY_S: Final = 30.0
 #: Reasons for an end that the marked object may have caused.
 _OBJECTS_FAULT: Final = frozenset({"hung", "out_of_memory", "crashed"})
-#: The writes of a manager that may execute at once while the event loop lags. The store answers them together, so their
-#: next steps all fall into one iteration. Without lag there is no limit, because a slow webhook would use it up.
+#: The changes of objects that a manager may execute at once while the event loop lags, and likewise its other writes.
+#: The store answers them together, so their next steps all fall into one iteration. Without lag there is no limit,
+#: because a slow webhook would use it up.
 _LAGGING_WRITES_MAX: Final = 32
 _AGENT: Final = node_pb2.DESCRIPTOR.services_by_name["Agent"]
 
@@ -284,15 +285,18 @@ class ManagerProcess(ManagerLink):
 
 def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:
     """Return the methods of the resource API that a manager can call. Objects are sent from their records."""
-    pb, write = api_pb2, partial(_write, api.flow, asyncio.Semaphore(_LAGGING_WRITES_MAX))
+    pb = api_pb2
+    # Changes, such as a node's condition or an endpoint, do not wait behind the hundreds of pods of a rollout.
+    write = partial(_write, api.flow, asyncio.Semaphore(_LAGGING_WRITES_MAX))
+    change = partial(_write, api.flow, asyncio.Semaphore(_LAGGING_WRITES_MAX))
     return {
         "Get": _method(pb.GetRequest, api.stored),
         "List": _method(pb.ListRequest, api.page),
         "Create": write("create", pb.CreateRequest, api.created),
-        "Update": write("update", pb.UpdateRequest, api.updated),
-        "UpdateStatus": write("update_status", pb.UpdateRequest, api.status_updated),
-        "Patch": write("patch", pb.PatchRequest, api.patched),
-        "Apply": write("apply", pb.ApplyRequest, api.apply),
+        "Update": change("update", pb.UpdateRequest, api.updated),
+        "UpdateStatus": change("update_status", pb.UpdateRequest, api.status_updated),
+        "Patch": change("patch", pb.PatchRequest, api.patched),
+        "Apply": change("apply", pb.ApplyRequest, api.apply),
         "Delete": write("delete", pb.DeleteRequest, api.deleted),
         "Bind": write("bind", pb.BindRequest, api.bind),
         "Evict": write("evict", pb.EvictRequest, api.evicted),

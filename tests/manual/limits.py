@@ -64,7 +64,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "such writes on a replica; further ones do not wait": (
             f"{kv._WAITING_MAX}, each under {_size(writes._PATIENT_BYTES_MAX)}"
         ),
-        "writes of a manager that run at once while its replica lags": manager_process._LAGGING_WRITES_MAX,
+        "changes, and other writes, of a manager at once on a late replica": manager_process._LAGGING_WRITES_MAX,
         "the wait of concurrent writes for the next log entry of a busy leader": (
             f"{1000 * spacing._PAUSE_S_MAX:g} ms, or until {core._SPACED_MAX} writes wait"
         ),

@@ -11,6 +11,9 @@ flow, outside the event loop's own queue, where it can be ordered. There is room
 
 A flow with few executing requests may exceed the seats of its level a little, so that a quiet client does not wait for
 the end of a noisy client's long request.
+
+Work that is under way goes before new work. The heartbeats and statuses of nodes get most of the turns, so new pods and
+lists slow down until the nodes have caught up. Otherwise controllers would keep adding pods that never become ready.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguishe
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.gaps import Gap
+from controlplane.base.identity import NODES
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.base.rate import TokenBucket
@@ -77,6 +81,8 @@ _CLASSES_MAX: Final = 16_384
 #: The leader's own writes use this as their namespace, to get a flow of their own. No real namespace has this name.
 _LEADERS_FLOW: Final = "(leader)"
 _LISTS: Final = ("list", "watch", "deletecollection")
+#: With the default levels, the reports of nodes get four turns for each turn of the managers and administrators.
+_REPORT_PRECEDENCE: Final = 32
 
 
 class OverloadedError(ApiError):
@@ -86,6 +92,12 @@ class OverloadedError(ApiError):
 def _queue_of(ticket: Ticket) -> deque[Ticket]:
     flow = ticket.request_class.flow
     return flow.large_writes if ticket.body_bytes >= _LARGE_BODY_BYTES else flow.queue
+
+
+def _is_report_of_node(user: UserInfo, request: Attributes) -> bool:
+    """Whether a node renews its Lease, or writes its own status or that of a pod."""
+    is_report = request.subresource == "status" or request.resource == "leases"
+    return is_report and request.verb in ("update", "patch") and NODES in user.groups
 
 
 class FlowControl:
@@ -142,6 +154,8 @@ class FlowControl:
             is_list = is_list or (request.verb in _LISTS and not request.url)
             flow = self._flow(user, request, operation)
             found = self._classes[key] = RequestClass.of(flow, user.name, operation, seats=seats, is_list=is_list)
+            if _is_report_of_node(user, request):
+                found.precedence = _REPORT_PRECEDENCE
         return found
 
     def classes(self) -> Iterator[RequestClass]:
@@ -453,7 +467,8 @@ class FlowControl:
                 del self._waiting_levels[level]
             if ticket is not None:
                 self._virtual_s = max(self._virtual_s, level.virtual_s)
-                level.virtual_s = self._virtual_s + ticket.request_class.cost_s / max(1, level.limits.shares)
+                weight = max(1, level.limits.shares) * ticket.request_class.precedence
+                level.virtual_s = self._virtual_s + ticket.request_class.cost_s / weight
                 return ticket
         return None
 

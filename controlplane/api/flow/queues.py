@@ -132,6 +132,7 @@ class RequestClass:
         start_s: the measured processor time of a request's first step.
         started, refused: the number of requests since ``report`` last took them.
         needs_seat: whether its requests wait for a free seat. The leader's own writes wait only for their turn.
+        precedence: the factor by which its requests get more turns than the shares of their level say.
     """
 
     flow: Flow
@@ -144,6 +145,7 @@ class RequestClass:
     refused: int = 0
     has_answered: bool = False
     needs_seat: bool = True
+    precedence: int = 1
 
     @classmethod
     def of(cls, flow: Flow, caller: str, operation: str, *, seats: float, is_list: bool) -> RequestClass:

@@ -6,8 +6,8 @@ another uid is a different pod. Agents may send the same report several times.
 
 from __future__ import annotations
 
-import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -15,9 +15,11 @@ from typing import Final
 from controlplane.api.access.node_restriction import device_claims
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
+from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.identity import NODE_PREFIX, NODES
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
 from controlplane.kube.objects import AGENT_CONDITIONS, ENDED_BY_NODE
@@ -31,13 +33,11 @@ log = logging.getLogger("quarterdeck.sessions")
 
 #: Number of concurrent writes for one batch. They share a log entry anyway, and more would slow down other clients.
 _PARALLEL: Final = 32
+#: The first and the longest pause while the API is unavailable.
 _RETRY_S: Final = 0.1
-#: For flow control, the reports of all agents are one class of requests.
-_AGENTS: Final = UserInfo("system:nodes", ("system:nodes", AUTHENTICATED))
-#: An agent that has moved here sends all its reports again. Such a batch has its own class, so that the hundreds after
-#: a failure do not delay the pods that are starting.
+_RETRY_S_MAX: Final = 1.0
+#: A batch of this size probably repeats stored reports. One quorum round for the batch then saves one for each report.
 _BULK_MIN: Final = 3
-_AGENTS_IN_BULK: Final = UserInfo("system:nodes:bulk", _AGENTS.groups)
 _STATUS_UPDATE: Final = Attributes("update", resource="pods", subresource="status")
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
@@ -66,51 +66,69 @@ class PodStatusWriter:
 
         While the API has no quorum, this method waits. Cancel it to stop waiting.
         """
-        slots, is_bulk = asyncio.Semaphore(_PARALLEL), len(reports) >= _BULK_MIN
-        is_current = is_bulk and await self._catch_up(node_name, reports[0])
-
-        async def one(report: node_pb2.PodStatusReport) -> None:
-            async with slots:
-                await self._flow.pace(self._flow.classify(_AGENTS_IN_BULK if is_bulk else _AGENTS, _STATUS_UPDATE))
-                if report.terminated or not await self._update_at_once(node_name, report, is_current=is_current):
-                    await self._store_one(node_name, report)
-
-        async with TaskGroup() as group:
-            for report in reports:
-                group.create_task(one(report))
+        is_current = len(reports) >= _BULK_MIN and await self._catch_up(node_name, reports[0])
+        left = await self._store_each(node_name, reports, is_current=is_current)
+        backoff = Backoff(base_s=_RETRY_S, cap_s=_RETRY_S_MAX)
+        while left:
+            await self._clock.sleep(backoff.next_s())
+            # One read tests for a quorum, so a failed attempt costs the same however many reports are left.
+            if await self._catch_up(node_name, left[0]):
+                left = await self._store_each(node_name, left, is_current=True)
 
     async def _catch_up(self, node_name: str, report: node_pb2.PodStatusReport) -> bool:
         """Make one linearizable read, after which no read of this replica is older than the batch. Return whether it
         has succeeded."""
         try:
-            with suppress(NotFoundError):
+            with suppress(NotFoundError, UnreadableError):
                 await self._read(node_name, report)
-        except ApiError as error:
-            log.debug("statuses are read one by one node=%s reason=%s", node_name, error)
+        except UnavailableError as error:
+            log.info("statuses wait node=%s reason=%s", node_name, error)
             return False
         return True
 
-    async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
+    async def _store_each(
+        self, node_name: str, reports: Sequence[node_pb2.PodStatusReport], *, is_current: bool
+    ) -> list[node_pb2.PodStatusReport]:
+        """Store reports concurrently, until the API is unavailable. Return those that are not settled."""
+        # Each node is a flow, so a node with many reports does not delay the others.
+        node = UserInfo(NODE_PREFIX + node_name, (NODES, AUTHENTICATED))
+        waiting = deque(reports)
+        failed: list[node_pb2.PodStatusReport] = []
+
+        async def work() -> None:
+            while waiting and not failed:
+                report = waiting.popleft()
+                await self._flow.pace(self._flow.classify(node, _STATUS_UPDATE))
+                if not await self._store_one(node_name, report, is_current=is_current):
+                    failed.append(report)
+
+        async with TaskGroup() as group:
+            for _ in range(min(_PARALLEL, len(reports))):
+                group.create_task(work())
+        return [*waiting, *failed]
+
+    async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport, *, is_current: bool) -> bool:
+        """Return True when the report is settled, or False if the API is unavailable."""
         while True:
             try:
                 if report.terminated:
                     await self._remove(node_name, report)
-                else:
+                elif not await self._update_at_once(node_name, report, is_current=is_current):
                     await self._update(node_name, report)
-                return
+                return True
             except (NotFoundError, UnreadableError):
-                return
+                return True
             except ConflictError:
                 continue  # the pod has changed since it was read, so read it again
             except UnavailableError as error:
-                log.info("status waits node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
-                await self._clock.sleep(_RETRY_S)
+                log.debug("status waits node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
+                return False
             except ApiError as error:
                 if error.code is not Code.INVALID_ARGUMENT:
                     raise
                 # A repeated attempt would be refused too, and would delay the statuses of the node's other pods.
                 log.error("status refused node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
-                return
+                return True
 
     async def _update_at_once(self, node_name: str, report: node_pb2.PodStatusReport, *, is_current: bool) -> bool:
         """Try to write the status without a quorum round for the read, because the write compares the revision that
@@ -118,6 +136,8 @@ class PodStatusWriter:
         write may result from a stale read."""
         try:
             return await self._update(node_name, report, serializable=True) or is_current
+        except UnavailableError:
+            raise
         except ApiError as error:
             log.debug("status tried again node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
             return False

@@ -36,3 +36,22 @@ async def test_only_a_lagging_replica_limits_the_writes_of_its_manager(
     assert len(started) == expected
     answered.set()
     assert len(await writes) == 100
+
+
+async def test_a_change_does_not_wait_behind_the_creates_of_a_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+    api = Cluster().api
+
+    async def update(_request: api_pb2.UpdateRequest) -> api_pb2.Object:
+        return api_pb2.Object()
+
+    monkeypatch.setattr(api, "created", lambda _request: asyncio.Event().wait())
+    monkeypatch.setattr(api, "status_updated", update)
+    api.flow.capacity.is_lagging = True
+    methods = resource_methods(api)
+    creates = [asyncio.ensure_future(methods["Create"](b"")) for _ in range(100)]
+    change = asyncio.ensure_future(methods["UpdateStatus"](b""))
+    for _ in range(100):
+        await asyncio.sleep(0)
+    assert change.done()
+    for create in creates:
+        create.cancel()

@@ -9,7 +9,7 @@ from controlplane.api.flow.capacity import LAG_S_MAX, SEATS_MIN, Capacity
 from controlplane.api.flow.report import DUMPS, CallerLoads, dump
 from controlplane.api.flow.schemas import SEATS_MAX
 from controlplane.base.limits import MIB
-from controlplane.kube.users import user_named
+from controlplane.kube.users import Attributes, user_named
 from tests.unit.api.flow.support import (
     ADMIN,
     GET,
@@ -65,6 +65,29 @@ async def test_lease_renewals_get_about_half_of_the_turns_on_a_busy_replica(repl
 
     await asyncio.gather(*(send(request) for request in (GET,) * 100 + (RENEW,) * 100))
     assert order[:100].count(RENEW) > 40
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        Attributes("update", resource="pods", subresource="status"),
+        Attributes("patch", resource="nodes", subresource="status"),
+        RENEW,
+    ],
+)
+@pytest.mark.parametrize("new_work", [GET._replace(verb="create"), LIST])
+async def test_reports_of_nodes_go_before_new_pods_and_lists_but_do_not_starve_them(replica, report, new_work):
+    """Regression: on slow replicas, controllers added pods while the statuses of earlier ones waited for minutes."""
+    order = []
+
+    async def send(user, request):
+        (await replica.flow.enter(replica.flow.classify(user, request))).close()
+        order.append(request)
+        replica.clock.advance(0.005)
+
+    nodes = [user_named(f"system:node:n{number}", ["system:nodes"]) for number in range(300)]
+    await asyncio.gather(*(send(ADMIN, new_work) for _ in range(300)), *(send(node, report) for node in nodes))
+    assert 225 < order[:300].count(report) < 300
 
 
 async def test_the_leader_writes_even_if_its_level_has_no_seats(replica):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from controlplane.api.nodes.pod_status import PodStatusWriter, merged_status
 from controlplane.api.nodes.reported_status import make_acceptable
 from controlplane.base.errors import Code
-from controlplane.kube.errors import ApiError
+from controlplane.kube.errors import ApiError, UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import PodCondition, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import PodStatusReport
 from tests.unit.api.support import Cluster, pod
@@ -80,6 +82,37 @@ async def test_the_reports_of_an_agent_that_has_moved_need_one_quorum_round_and_
     await writer.store("n1", reports)
     assert follower.raft.barriers == barriers + 1
     assert (await leader.get("pods", "one")).status.phase == "Running"
+
+
+async def test_without_a_quorum_a_batch_repeats_one_read_and_not_all_its_writes(monkeypatch) -> None:
+    cluster = await Cluster().start()
+    pods = [await cluster.create(pod(f"p{number}", node="n1")) for number in range(50)]
+    reports = [
+        PodStatusReport(namespace="default", name=one.metadata.name, uid=one.metadata.uid, status={"phase": "Running"})
+        for one in pods
+    ]
+    calls = []
+
+    async def refuse(request):
+        calls.append(request)
+        raise UnavailableError(Code.UNAVAILABLE, "no leader")
+
+    async def wait(seconds):
+        for _ in range(10 * seconds):
+            cluster.clock.advance(0.1)
+            for _ in range(20):
+                await asyncio.sleep(0)
+
+    with monkeypatch.context() as outage:
+        outage.setattr(cluster.api, "get", refuse)
+        storing = asyncio.create_task(
+            PodStatusWriter(cluster.api, cluster.api.flow, cluster.clock).store("n1", reports)
+        )
+        await wait(10)
+    assert len(calls) < 20
+    await wait(1)
+    await storing
+    assert {(await cluster.get("pods", one.metadata.name)).status.phase for one in pods} == {"Running"}
 
 
 def test_the_conditions_of_a_resize_end_when_the_agent_no_longer_reports_them() -> None:
