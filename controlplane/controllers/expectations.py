@@ -54,6 +54,10 @@ class Expectations:
         """Whether the cache still lacks a write for this key."""
         return key in self._creations or key in self._deletions
 
+    def expects_deletion(self, key: str, name: str) -> bool:
+        """Whether the deletion of ``name`` has begun, and the cache does not show it yet."""
+        return name in self._deletions.get(key, ())
+
     def wait_s(self, key: str) -> float | None:
         """Seconds until the last expectation of this key times out, or None if the cache shows all writes."""
         now = self._clock.monotonic()

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorRequirement
+from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorRequirement, TopologySpreadConstraint
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, LabelSelectorRequirement
 
 __all__ = [
@@ -19,6 +19,7 @@ __all__ = [
     "Requirement",
     "compile_requirement",
     "compile_selector",
+    "compile_spread_selector",
     "selector_matches_labels",
     "selector_text",
 ]
@@ -81,6 +82,16 @@ def compile_selector(selector: LabelSelector) -> Predicate:
 def selector_text(labels: Labels) -> str:
     """Format labels as the ``label_selector`` of a list request, such as ``a=b,c=d``."""
     return ",".join(f"{k}={v}" for k, v in sorted(labels.items()))
+
+
+def compile_spread_selector(constraint: TopologySpreadConstraint, labels: Labels) -> Predicate:
+    """Compile the selector of a topology spread constraint of a pod with these labels. As in kube-scheduler, and unlike
+    in pod affinity, an empty selector matches no pod."""
+    keys = [key for key in constraint.matchLabelKeys if key in labels]
+    if not constraint.HasField("labelSelector") or not (keys or constraint.labelSelector.ByteSize()):
+        return lambda other: False
+    selects = compile_selector(constraint.labelSelector)
+    return lambda other: selects(other) and all(other.get(key) == labels[key] for key in keys)
 
 
 def selector_matches_labels(selector: LabelSelector, labels: Mapping[str, str]) -> bool:

@@ -38,7 +38,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.objects import pod_is_finished, pod_is_ready, queue_key, split_key
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["JobController"]
@@ -60,6 +60,7 @@ class JobController(Controller):
         super().__init__(env)
         self._jobs = WorkloadObjects(env, Job, default_job)
         self._pods = env.caches.of(Pod)
+        self._nodes = env.caches.of(Node)
         self._control = PodControl(env)
         self._sizes: dict[str, int] = {}
         self._jobs.cache.on_change(self._job_changed)
@@ -153,7 +154,8 @@ class JobController(Controller):
             seen = False  # more pods may have finished; they are not missing and are counted in the next reconcile
         if not await self._count(job, pods, ended, stored):
             return None
-        step = await run_cooperatively(decide(job, pods, self._now_s(), seen=seen), self.env.clock)
+        around = self._control.surroundings(job.metadata.namespace, self._pods, self._nodes)
+        step = await run_cooperatively(decide(job, pods, self._now_s(), seen=seen, around=around), self.env.clock)
         if (step.stop or step.give_up) and step.status.conditions != stored.conditions:
             # Store the condition before deleting pods, or the next leader would not know why they have ended.
             job.status.CopyFrom(step.status)

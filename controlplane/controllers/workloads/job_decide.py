@@ -24,7 +24,8 @@ from controlplane.controllers.workloads.job_count_decide import (
     record_indexes,
     rule_for,
 )
-from controlplane.controllers.workloads.replicaset_decide import deletion_order, is_active, pod_of
+from controlplane.controllers.workloads.replicaset_decide import deletion_order, deletion_rank, is_active, pod_of
+from controlplane.controllers.workloads.spread_decide import NO_SURROUNDINGS, Surroundings, keep_spread
 from controlplane.kube.job_indexes import IndexSet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobCondition, JobStatus, SuccessPolicyRule
@@ -83,7 +84,9 @@ class JobStep:
     recheck_s: float | None = None
 
 
-def decide(job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool) -> Parts[JobStep]:
+def decide(
+    job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool, around: Surroundings = NO_SURROUNDINGS
+) -> Parts[JobStep]:
     """Decide the next step of a Job that is not finished. Yields after each pass over its pods, so that other tasks can
     run.
 
@@ -92,6 +95,7 @@ def decide(job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool) -> Parts[Jo
         pods: the pods that the Job owns.
         now_s: the current time in seconds since 1970.
         seen: whether the cache shows all earlier writes. Only then may pods be created and deleted.
+        around: the other pods and the nodes, for topology spread constraints.
     """
     status = JobStatus()
     status.CopyFrom(job.status)
@@ -124,7 +128,7 @@ def decide(job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool) -> Parts[Jo
             _finish(status, outcome, now_s)
         return step
     if seen and not job.metadata.HasField("deletionTimestamp"):
-        yield from _manage(job, step, active, pods, now_s)
+        yield from _manage(job, step, active, pods, now_s, around)
         _tell_suspension(job, status, now_s)
     if job.spec.HasField("activeDeadlineSeconds") and status.HasField("startTime") and not job.spec.suspend:
         left_s = float(status.startTime.seconds + job.spec.activeDeadlineSeconds - now_s)
@@ -219,7 +223,9 @@ def _restarted_too_often(job: Job, pods: Sequence[Pod]) -> bool:
 # -- missing and surplus pods ----------------------------------------------------------------------------------------
 
 
-def _manage(job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now_s: int) -> Parts[None]:
+def _manage(
+    job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now_s: int, around: Surroundings
+) -> Parts[None]:
     """Adapt the number of active pods to the desired number. One step either deletes or creates pods, never both."""
     spec, succeeded = job.spec, _succeeded(job, step.status)
     over = completed_indexes(job) | failed_indexes(job)
@@ -230,9 +236,9 @@ def _manage(job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now
         wanted = len(active) if succeeded else spec.parallelism
     else:
         wanted = max(0, min(spec.parallelism, spec.completions - max(succeeded, len(over))))
-    surplus = yield from _surplus(job, over, active, wanted)
+    surplus = yield from _surplus(job, over, active, wanted, around)
     if surplus:
-        step.give_up = surplus[:PODS_PER_STEP]
+        step.give_up = surplus
         return
     missing = wanted - len(active) - (step.status.terminating if spec.podReplacementPolicy == "Failed" else 0)
     if missing <= 0:
@@ -254,27 +260,34 @@ def _manage(job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now
         step.create = len(step.indexes)
 
 
-def _surplus(job: Job, over: IndexSet, active: list[Pod], wanted: int) -> Parts[list[Pod]]:
-    if len(active) <= wanted and job.spec.completionMode != INDEXED:
+def _surplus(job: Job, over: IndexSet, active: list[Pod], wanted: int, around: Surroundings) -> Parts[list[Pod]]:
+    """The pods to delete in this step."""
+    count = min(max(0, len(active) - wanted), PODS_PER_STEP)
+    if not count and job.spec.completionMode != INDEXED:
         return []
     order = yield from deletion_order(active, lambda _node: True)
-    if job.spec.completionMode != INDEXED:
-        return order[: max(0, len(active) - wanted)]
-    kept = dict[int, Pod]()
-    surplus: list[Pod] = []
-    for pod in reversed(order):  # if two pods have the same index, the better one stays
+    if job.spec.completionMode == INDEXED:
+        if needless := _without_work(job, over, order):
+            return needless[:PODS_PER_STEP]
+        # Among equal pods, the newest loses the least work.
+        order.sort(key=lambda pod: (_rank(pod), -pod.metadata.creationTimestamp.seconds, -index_of(pod)))
+    return (yield from keep_spread(order, count, _rank, job.spec.template, around))
+
+
+def _rank(pod: Pod) -> tuple[int, ...]:
+    return deletion_rank(pod, lambda _node: True)
+
+
+def _without_work(job: Job, over: IndexSet, order: Sequence[Pod]) -> list[Pod]:
+    """The pods whose index is finished, is out of range, or has a pod that is later in the order of deletion."""
+    taken: set[int] = set()
+    needless: list[Pod] = []
+    for pod in reversed(order):
         index = index_of(pod)
-        if index in over or index in kept or not 0 <= index < job.spec.completions:
-            surplus.append(pod)
-        else:
-            kept[index] = pod
-    return surplus + sorted(kept.values(), key=_progress)[: max(0, len(kept) - wanted)]
-
-
-def _progress(pod: Pod) -> tuple[int, ...]:
-    """Sort first the pods that would lose the least work, and among equal ones the highest index."""
-    created_s = pod.metadata.creationTimestamp.seconds
-    return bool(pod.spec.nodeName), pod.status.phase == "Running", pod_is_ready(pod), -created_s, -index_of(pod)
+        if index in over or index in taken or not 0 <= index < job.spec.completions:
+            needless.append(pod)
+        taken.add(index)
+    return needless
 
 
 def _waits_s(failures: Mapping[int, Pod], now_s: int) -> dict[int, float]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,12 +18,14 @@ from controlplane.client.caches import Cache
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.controllers.base import Environment
 from controlplane.controllers.expectations import Expectations
-from controlplane.controllers.indexes import BY_CONTROLLER, ORPHANS
-from controlplane.controllers.ownership import controller_reference
-from controlplane.controllers.workloads.replicaset_decide import claim_pods, slow_start_batches
+from controlplane.controllers.indexes import BY_CONTROLLER, BY_LABEL, ORPHANS, label_key
+from controlplane.controllers.ownership import controller_of, controller_reference
+from controlplane.controllers.workloads.replicaset_decide import claim_pods, is_active, slow_start_batches
+from controlplane.controllers.workloads.spread_decide import Surroundings
 from controlplane.kube.kinds import info_of
+from controlplane.kube.labels import Labels
 from controlplane.kube.objects import queue_key
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["PodControl", "may_adopt", "random_suffix"]
 
@@ -75,6 +77,22 @@ class PodControl:
         self.expectations.creation_observed(key, name)
         if now is None or now.metadata.HasField("deletionTimestamp"):
             self.expectations.deletion_observed(key, name)
+
+    def surroundings(self, namespace: str, pods: Cache[Pod], nodes: Cache[Node]) -> Surroundings:
+        """The pods of a namespace and the nodes. A pod that another owner is just deleting already counts as gone."""
+
+        def pods_with(labels: Labels) -> Iterator[Pod]:
+            label = min(labels.items(), default=None)
+            for pod in pods.by_index(BY_LABEL, label_key(namespace, *label)) if label else pods.list():
+                if pod.metadata.namespace == namespace and is_active(pod) and not self._is_going(pod):
+                    yield pod
+
+        return Surroundings(pods_with, lambda name: node.metadata.labels if (node := nodes.get(name)) else {})
+
+    def _is_going(self, pod: Pod) -> bool:
+        meta = pod.metadata
+        owner = controller_of(meta)
+        return owner is not None and self.expectations.expects_deletion(f"{meta.namespace}/{owner.name}", meta.name)
 
     async def claim(
         self,

@@ -140,8 +140,9 @@ class ReplicaSetController(Controller):
         failure: ApiError | None = None
         acted = False
         if seen and not rs.metadata.HasField("deletionTimestamp"):
+            around = self._control.surroundings(rs.metadata.namespace, self._pods, self._nodes)
             scale = await run_cooperatively(
-                decide_scale(rs, owned, self._node_serves, self._ready.for_s), self.env.clock
+                decide_scale(rs, owned, self._node_serves, self._ready.for_s, around), self.env.clock
             )
             acted = bool(scale.create or scale.delete)
             if scale.create:

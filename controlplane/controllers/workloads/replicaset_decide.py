@@ -3,9 +3,10 @@
 This module decides which pods belong to the set, how many to create, which to delete first, and the status. The caller
 measures how long pods have been ready, with its own clock.
 
-The visible behaviour is that of the Kubernetes ReplicaSet controller, with two additions. Among pods of equal phase,
-those on nodes that do not serve (Suspect or NotReady) are deleted first, because deleting them costs least. And one
-surplus pod is tolerated while it is the new pod of a move (``kube.pod_moves``) and not available yet.
+The visible behaviour is that of the Kubernetes ReplicaSet controller, with three additions. Among pods of equal phase,
+those on nodes that do not serve (Suspect or NotReady) are deleted first, because deleting them costs least. The pods
+that remain stay spread (``spread_decide``). And one surplus pod is tolerated while it is the new pod of a move
+(``kube.pod_moves``) and not available yet.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from controlplane.base.cooperative import Parts
 from controlplane.controllers.ownership import controller_of, controller_reference, selector_of
+from controlplane.controllers.workloads.spread_decide import NO_SURROUNDINGS, Surroundings, keep_spread
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.kube.pod_moves import REPLACES
@@ -35,6 +38,7 @@ __all__ = [
     "decide_status",
     "deletion_cost",
     "deletion_order",
+    "deletion_rank",
     "is_active",
     "new_pod",
     "pod_name",
@@ -115,6 +119,7 @@ def decide_scale(
     pods: Sequence[Pod],
     node_serves: Callable[[str], bool],
     ready_for_s: Callable[[Pod], float] = lambda pod: 0.0,
+    around: Surroundings = NO_SURROUNDINGS,
 ) -> Parts[PodCountChange]:
     """Decide how to reach ``spec.replicas`` active pods, with at most BURST_REPLICAS creations or deletions at once.
     Yields for each pod, so that other tasks can run.
@@ -124,6 +129,7 @@ def decide_scale(
         pods: the pods that the set owns.
         node_serves: whether traffic may go to pods of the named node.
         ready_for_s: for how many seconds a pod has been ready.
+        around: the other pods and the nodes, for topology spread constraints.
     """
     active = [p for p in pods if is_active(p)]
     missing = rs.spec.replicas - len(active)
@@ -137,7 +143,8 @@ def decide_scale(
         if not is_available and any(p.metadata.name == replaced for p in active):
             return PodCountChange()
     order = yield from deletion_order(active, node_serves, ready_for_s, replaced)
-    return PodCountChange(delete=tuple(order[:surplus]))
+    cost = partial(deletion_rank, node_serves=node_serves, replaced=replaced)
+    return PodCountChange(delete=tuple((yield from keep_spread(order, surplus, cost, rs.spec.template, around))))
 
 
 def deletion_order(
@@ -148,34 +155,35 @@ def deletion_order(
 ) -> Parts[list[Pod]]:
     """Sort pods so that the first ones are the cheapest to delete. Yields for each pod, so that other tasks can run.
 
-    The criteria are, in this order: not assigned to a node, pending, on a node that does not serve, not ready, named
-    ``replaced``, lower deletion cost, more ready pods on the same node, ready for a shorter time, more restarts, and
-    newer. The name decides between equal pods.
+    The criteria are, in this order: :func:`deletion_rank`, more ready pods left on the same node, ready for a shorter
+    time, more restarts, and newer. The name decides between equal pods.
     """
-    ready = [p for p in pods if pod_is_ready(p)]
-    per_node = Counter(p.spec.nodeName for p in ready if p.spec.nodeName)
-
-    def rank(pod: Pod) -> tuple[object, ...]:
-        restarts = sum(s.restartCount for s in pod.status.containerStatuses)
-        return (
-            bool(pod.spec.nodeName),
-            _PHASE_RANK.get(pod.status.phase, 2),
-            not pod.spec.nodeName or node_serves(pod.spec.nodeName),
-            pod_is_ready(pod),
-            pod.metadata.name != replaced,
-            deletion_cost(pod.metadata.annotations),
-            -per_node[pod.spec.nodeName],
-            ready_for_s(pod),
-            -restarts,
-            -pod.metadata.creationTimestamp.seconds,
-            pod.metadata.name,
-        )
-
-    ranks = []
+    ready_on = Counter(p.spec.nodeName for p in pods if pod_is_ready(p))
+    ranked = []
     for pod in pods:
         yield
-        ranks.append(rank(pod))
-    return [pods[i] for i in sorted(range(len(pods)), key=ranks.__getitem__)]
+        restarts = sum(s.restartCount for s in pod.status.containerStatuses)
+        age = ready_for_s(pod), -restarts, -pod.metadata.creationTimestamp.seconds, pod.metadata.name
+        ranked.append((deletion_rank(pod, node_serves, replaced), age, pod))
+    crowded = []
+    for rank, age, pod in sorted(ranked):
+        yield
+        crowded.append((rank, -ready_on[pod.spec.nodeName], age, pod))
+        ready_on[pod.spec.nodeName] -= pod_is_ready(pod)  # the next pod of this node is deleted after this one
+    return [pod for *_, pod in sorted(crowded)]
+
+
+def deletion_rank(pod: Pod, node_serves: Callable[[str], bool], replaced: str = "") -> tuple[int, ...]:
+    """The criteria that count more than the spread of pods. They are, in this order: not assigned to a node, pending,
+    on a node that does not serve, not ready, named ``replaced``, and a lower deletion cost."""
+    return (
+        bool(pod.spec.nodeName),
+        _PHASE_RANK.get(pod.status.phase, 2),
+        not pod.spec.nodeName or node_serves(pod.spec.nodeName),
+        pod_is_ready(pod),
+        pod.metadata.name != replaced,
+        deletion_cost(pod.metadata.annotations),
+    )
 
 
 def deletion_cost(annotations: Mapping[str, str]) -> int:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from controlplane.kube.labels import Labels, Predicate, compile_selector
+from controlplane.kube.labels import Labels, Predicate, compile_spread_selector
 from controlplane.pb.k8s.core_v1_pb2 import TopologySpreadConstraint
 from controlplane.scheduler.nodesets import levels, points
 from controlplane.scheduler.plugins.base import (
@@ -20,7 +20,7 @@ from controlplane.scheduler.plugins.base import (
     Strategy,
     as_key,
 )
-from controlplane.scheduler.plugins.domains import Census, by_pods, domains_of, matches_nothing
+from controlplane.scheduler.plugins.domains import Census, by_pods, domains_of
 from controlplane.scheduler.plugins.node_affinity import NodeAffinity
 from controlplane.scheduler.plugins.node_program import NodeProgram
 from controlplane.scheduler.plugins.node_state import NodeReady, NodeUnschedulable, TaintToleration, suspect
@@ -45,24 +45,15 @@ class _Spread:
 
     @staticmethod
     def of(constraint: TopologySpreadConstraint, labels: Labels) -> _Spread:
-        selector = constraint.labelSelector
-        keys = [k for k in constraint.matchLabelKeys if k in labels]
-        # As in kube-scheduler, and unlike in pod affinity, an empty selector counts no pods.
-        counts_pods = constraint.HasField("labelSelector") and (keys or selector.ByteSize())
-        base = compile_selector(selector) if counts_pods else matches_nothing
-
-        def matches(other: Labels) -> bool:
-            return base(other) and all(other.get(k) == labels[k] for k in keys)
-
         return _Spread(
             max_skew=constraint.maxSkew or 1,
             topology_key=constraint.topologyKey,
-            matches=matches,
+            matches=compile_spread_selector(constraint, labels),
             min_domains=constraint.minDomains or 1,
             hard=constraint.whenUnsatisfiable != "ScheduleAnyway",
             honours_affinity=constraint.nodeAffinityPolicy != "Ignore",
             honours_taints=constraint.nodeTaintsPolicy == "Honor",
-            needed=frozenset(selector.matchLabels.items()),
+            needed=frozenset(constraint.labelSelector.matchLabels.items()),
         )
 
 

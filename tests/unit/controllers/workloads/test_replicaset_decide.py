@@ -76,7 +76,7 @@ def test_the_number_of_active_pods_is_brought_to_what_is_wanted(
 def test_what_costs_least_goes_first() -> None:
     cheap = pod("6-cheap")
     cheap.metadata.annotations["controller.kubernetes.io/pod-deletion-cost"] = "-5"
-    restarted = pod("9-restarted", node="n4")
+    restarted = pod("8-restarted", node="n4")
     restarted.status.containerStatuses.add(restartCount=3)
     ordered = [
         pod("1-unassigned", node="", phase="Pending", ready=False),
@@ -86,9 +86,9 @@ def test_what_costs_least_goes_first() -> None:
         pod("5-not-ready", ready=False),
         cheap,
         pod("7-crowded", node="n2", created_s=2),
-        pod("8-crowded-older", node="n2", created_s=1),
         restarted,
-        pod("A-young", node="n5", created_s=9),
+        pod("9-young", node="n5", created_s=9),
+        pod("A-no-longer-crowded", node="n2", created_s=1),
         pod("B-old", node="n6", created_s=1),
     ]
     assert names(whole(deletion_order(ordered[::-1], everywhere))) == names(ordered)
