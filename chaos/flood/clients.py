@@ -15,13 +15,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Final
 
 from chaos.flood import dns, h2client, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
-from chaos.flood.handshakes import tls_of_node, with_fast_curve
-from chaos.flood.simulated_agent import SimulatedAgent, hold_session
+from chaos.flood.handshakes import with_fast_curve
+from chaos.flood.simulated_agent import SimulatedAgent, credentials_of_node
 from controlplane.base.backoff import Backoff
+from controlplane.base.clock import run_until_first
 from controlplane.base.options import split_address
 from controlplane.client.etcd_client import prefix_end
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
@@ -32,10 +34,8 @@ _REQUEST_S: Final = 30.0
 #: The shortest pause after a failure, and the back-off of client-go's informers.
 _PAUSE_S: Final = 0.01
 _BACKOFF_S, _BACKOFF_S_MAX = 0.8, 30.0
-#: The limit of an agent's back-off. A real agent also returns within seconds, unlike an informer.
-_AGENT_BACKOFF_S_MAX: Final = 2.0
-#: An agent gives a replica this time for the connection and the welcome.
-_WELCOME_S: Final = 3.0
+#: The interval at which an agent's session is checked for the tally.
+_SESSION_CHECK_S: Final = 0.5
 #: A careless resolver repeats its query after this time.
 _DNS_RETRY_S: Final = 0.1
 _VALUE: Final = "x" * 50_000
@@ -57,12 +57,10 @@ class Crowd:
             self.tls.load_cert_chain(*order.certificate[:2])
             self.tls.set_alpn_protocols(["h2"])
 
-    async def keep(
-        self, number: int, connection: Callable[[str], Awaitable[None]], backoff_s_max: float = _BACKOFF_S_MAX
-    ) -> None:
+    async def keep(self, number: int, connection: Callable[[str], Awaitable[None]]) -> None:
         """Run a client's connection again and again, with pauses. As behind a load balancer, the clients of a dead
         replica spread over the others."""
-        endpoints, backoff = self.order.endpoints, Backoff(base_s=_BACKOFF_S, cap_s=backoff_s_max)
+        endpoints, backoff = self.order.endpoints, Backoff(base_s=_BACKOFF_S, cap_s=_BACKOFF_S_MAX)
         candidates = [endpoints[number % len(endpoints)]]
         while True:
             began_s = time.monotonic()
@@ -222,26 +220,20 @@ def _put(number: int) -> bytes:
 
 async def _be_agent(crowd: Crowd, number: int) -> None:
     """Keep the session of a simulated node open."""
-    agent = SimulatedAgent(tenant.node_name(number))
-    tls = tls_of_node(crowd.order.authority, agent.name) if crowd.order.authority else None
+    name, authority = tenant.node_name(number), crowd.order.authority
+    agent = SimulatedAgent(
+        name, crowd.order.endpoints, credentials_of_node(Path(authority), name) if authority else None
+    )
 
-    async def connection(endpoint: str) -> None:
-        agent.welcomed.clear()
-        session = asyncio.create_task(hold_session(agent, endpoint, tls))
-        welcome = asyncio.create_task(agent.welcomed.wait())
-        try:
-            await asyncio.wait((session, welcome), timeout=_WELCOME_S, return_when=asyncio.FIRST_COMPLETED)
-            if welcome.done():
-                crowd.tally.answered += 1
-                with crowd.connected():
-                    await session
-            else:
-                crowd.fail(f"no welcome: {session.exception() if session.done() else 'timed out'}")
-        finally:
-            session.cancel()
-            welcome.cancel()
+    async def count_sessions() -> None:
+        while await agent.has_joined.wait():
+            agent.has_joined.clear()
+            crowd.tally.answered += 1
+            with crowd.connected():
+                while agent.session.connected and not agent.has_joined.is_set():
+                    await asyncio.sleep(_SESSION_CHECK_S)
 
-    await crowd.keep(number, connection, _AGENT_BACKOFF_S_MAX)
+    await run_until_first(agent.session.run(), count_sessions())
 
 
 async def _resolve(crowd: Crowd, number: int) -> None:

@@ -1,151 +1,149 @@
-"""A node agent that only sends heartbeats and reports its pods as ready at once.
-
-A real :class:`node.link.session.AgentSession` costs too much processor time for thousands of them. Unlike a real agent,
-a simulated one leaves a replica only if the session breaks, and not if the replica is slow.
-"""
+"""A node agent whose pods are ready at once. Its session is that of the real agent, with the same time limits."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import random
-import ssl
-import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Sequence
+from functools import cache
 from ipaddress import IPv4Network
 from itertools import count
+from pathlib import Path
 from typing import Final
 
-from chaos.flood.h2client import connect
+import grpc
+
+from controlplane.base import identity
+from controlplane.base.clock import SystemClock
+from controlplane.base.pki import Authority
+from controlplane.base.rand import SystemRand
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Heartbeat, Hello, PodStatusReport, ReplicaMessage
-from node.link.outbox import StatusOutbox
+from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Hello, PodStatusReport, Welcome
+from node.link.session import AgentSession
 
-__all__ = ["CAPACITY", "SimulatedAgent", "hold_session"]
-
-log = logging.getLogger(__name__)
+__all__ = ["CAPACITY", "CLOCK", "RAND", "SimulatedAgent", "credentials_of_node"]
 
 CAPACITY: Final = {"cpu": "32", "memory": "256Gi", "pods": "110"}
-_SESSION: Final = "/quarterdeck.v1.Nodes/Session"
+CLOCK: Final = SystemClock()
+RAND: Final = SystemRand()
 _ADDRESS: Final = "127.0.0.1"
 _CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready")
 
 
+def credentials_of_node(authority: Path, name: str) -> grpc.ChannelCredentials:
+    """Return a new certificate of a node, whose key stays in memory. Replicas share their time by certificate, so
+    agents with a common certificate would count as one caller, and not as nodes."""
+    pair = _issuer(authority).issue(identity.node(name), names=[name], now_ms=CLOCK.wall_ms(), days=1)
+    return grpc.ssl_channel_credentials(authority.read_bytes(), pair.key, pair.certificate)
+
+
+@cache
+def _issuer(authority: Path) -> Authority:
+    return Authority.load(authority, authority.with_suffix(".key"))
+
+
 class SimulatedAgent:
-    """The state of one agent. ``send`` writes to its current session, and ``source`` is the address from which it
-    connects, if it has its own."""
+    """Handles the messages of ``session``, which the caller runs. It adopts the pods that are already running.
 
-    def __init__(self, name: str, source: str = "") -> None:
-        self.name, self.source = name, source
-        self.send: Callable[[AgentMessage], None] = lambda _: None
-        self.welcomed = asyncio.Event()
-        self.heartbeat_s, self.slack_s = 0.5, 0.0
-        self._is_receiving = False
-        self._outbox = StatusOutbox()
+    Attributes:
+        has_joined: is set when a session opens.
+    """
+
+    def __init__(self, name: str, endpoints: Sequence[str], credentials: grpc.ChannelCredentials | None) -> None:
+        self.name = name
+        self.session = AgentSession(endpoints, self, clock=CLOCK, rand=RAND, credentials=credentials)
+        self.has_joined = asyncio.Event()
         self._range = IPv4Network(_ADDRESS)
-        #: The uid of each running pod -> the number of its address in the node's range.
-        self._pods: dict[str, int] = {}
+        #: The address of each running pod, by its uid.
+        self._pods: dict[str, str] = {}
 
-    def hello(self) -> AgentMessage:
-        """Return the first message of a session."""
+    # -- called by the session -----------------------------------------------------------------------------------------
+
+    def hello(self) -> Hello:
         hello = Hello(node_name=self.name, boot_id=16 * "0", running_pod_uids=self._pods, protocol_version=1)
-        hello.projected_volumes = hello.adapts_heartbeats = True
+        hello.projected_volumes = True
+        hello.adapts_heartbeats = True
         hello.node.metadata.name = self.name
         hello.node.metadata.labels["kubernetes.io/hostname"] = self.name
         status = hello.node.status
         for resource, quantity in CAPACITY.items():
-            status.capacity[resource].string = status.allocatable[resource].string = quantity
+            status.capacity[resource].string = quantity
+            status.allocatable[resource].string = quantity
         status.addresses.add(type="InternalIP", address=_ADDRESS)
-        return AgentMessage(hello=hello)
+        return hello
 
-    def receive(self, data: bytes) -> None:
-        """Handle a message of the replica, and send the statuses that have changed."""
-        message, self._is_receiving = ReplicaMessage.FromString(data), True
-        match message.WhichOneof("message"):
-            case "welcome":
-                self.heartbeat_s = message.welcome.heartbeat_interval_ms / 1000
-                self._range = IPv4Network(message.welcome.pod_cidr)
-                self._outbox.resend_all()
-                self.welcomed.set()
-            case "assignments":
-                assigned = message.assignments
-                kept = {pod.metadata.uid for pod in assigned.upserts}
-                for uid in self._pods.keys() - kept if assigned.full else assigned.removed_uids:
-                    self._pods.pop(uid, None)
-                    self._outbox.drop(uid)
-                for pod in assigned.upserts:
-                    self._assign(pod)
-            case "status_ack":
-                self._outbox.ack(message.status_ack.sequence)
-            case "heartbeat_ack":
-                self.slack_s = message.heartbeat_ack.slack_ms / 1000
-        self._is_receiving = False
-        self._send_statuses()
+    def welcomed(self, welcome: Welcome) -> None:
+        self._range = IPv4Network(welcome.pod_cidr)
+        self.has_joined.set()
+
+    def assigned(self, assignments: Assignments) -> None:
+        kept = {pod.metadata.uid for pod in assignments.upserts}
+        for uid in self._pods.keys() - kept if assignments.full else assignments.removed_uids:
+            self.forget(uid)
+            self.session.drop(uid)
+        # Adopted pods come first, so that no new pod takes one of their addresses.
+        for pod in sorted(assignments.upserts, key=lambda one: not one.status.podIP):
+            if pod.metadata.HasField("deletionTimestamp"):
+                self.stop(pod)
+            elif not self.runs(pod.metadata.uid) and pod.status.phase not in ("Succeeded", "Failed"):
+                self._pods[pod.metadata.uid] = pod.status.podIP or self._free_address()
+                self.start(pod)
+
+    def pressures(self) -> Sequence[str]:
+        return ()
+
+    def not_ready(self) -> str:
+        return ""
+
+    def network_problem(self) -> str:
+        return ""
+
+    # -- pods ----------------------------------------------------------------------------------------------------------
 
     def runs(self, uid: str) -> bool:
         """Return whether a pod is assigned to the node, and has not stopped."""
         return uid in self._pods
 
     def start(self, pod: Pod) -> None:
-        """Handle a new pod."""
+        """Handle a pod that is new to this agent."""
         self.report(pod, "Running")
 
     def stop(self, pod: Pod) -> None:
         """Handle a pod that is terminating."""
-        self._pods.pop(pod.metadata.uid, None)
+        self.forget(pod.metadata.uid)
         self.report(pod, "Succeeded")
+
+    def forget(self, uid: str) -> None:
+        """Release what a pod has used."""
+        self._pods.pop(uid, None)
 
     def report(self, pod: Pod, phase: str) -> None:
         """Send the status of a pod in the phase Pending, Running or Succeeded."""
-        meta, is_ready = pod.metadata, phase == "Running"
+        meta = pod.metadata
         report = PodStatusReport(namespace=meta.namespace, name=meta.name, uid=meta.uid)
-        status, now = report.status, int(time.time())
-        status.phase, report.terminated = phase, phase == "Succeeded"
+        report.status.phase = phase
+        report.terminated = phase == "Succeeded"
         if not report.terminated:
-            status.hostIP, status.podIP = _ADDRESS, str(self._range[self._pods[meta.uid]])
-            status.podIPs.add(ip=status.podIP)
-            status.startTime.seconds = now
-            for condition in _CONDITIONS:
-                holds = is_ready or condition == "Initialized"
-                status.conditions.add(type=condition, status=str(holds)).lastTransitionTime.seconds = now
-            for container in pod.spec.containers:
-                state = status.containerStatuses.add(name=container.name, image=container.image, ready=is_ready).state
-                if is_ready:
-                    state.running.startedAt.seconds = now
-                else:
-                    state.waiting.reason = "ContainerCreating"
-        self._outbox.put(report)
-        self._send_statuses()
+            self._describe(pod, report, is_ready=phase == "Running")
+        self.session.report(report)
 
-    def _assign(self, pod: Pod) -> None:
-        if pod.metadata.HasField("deletionTimestamp"):
-            self.stop(pod)
-        elif pod.metadata.uid not in self._pods:
-            taken = set(self._pods.values())
-            self._pods[pod.metadata.uid] = next(n for n in count(2) if n not in taken)
-            self.start(pod)
+    def _describe(self, pod: Pod, report: PodStatusReport, *, is_ready: bool) -> None:
+        status = report.status
+        # All times are that of the creation, so that the status of an adopted pod does not change.
+        since_s = pod.metadata.creationTimestamp.seconds
+        status.hostIP = _ADDRESS
+        status.podIP = self._pods[report.uid]
+        status.podIPs.add(ip=status.podIP)
+        status.startTime.seconds = since_s
+        for condition in _CONDITIONS:
+            holds = is_ready or condition == "Initialized"
+            status.conditions.add(type=condition, status=str(holds)).lastTransitionTime.seconds = since_s
+        for container in pod.spec.containers:
+            state = status.containerStatuses.add(name=container.name, image=container.image, ready=is_ready).state
+            if is_ready:
+                state.running.startedAt.seconds = since_s
+            else:
+                state.waiting.reason = "ContainerCreating"
 
-    def _send_statuses(self) -> None:
-        if not self._is_receiving and (batch := self._outbox.next_batch()) is not None:
-            self.send(AgentMessage(statuses=batch))
-
-
-async def hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext | None) -> None:
-    """Run one session until it breaks. Raises OSError if the replica cannot be reached."""
-    ended: list[str | None] = []
-    with closing(await connect(endpoint, tls, agent.source)) as client:
-
-        def end(why: str | None, *_: object) -> None:
-            ended.append(why)
-            client.close()
-
-        stream = client.open(_SESSION, agent.hello().SerializeToString(), agent.receive, end)
-        agent.send = lambda message: client.send(stream, message.SerializeToString())
-        for sequence in count(1):
-            slack_s = agent.slack_s * (1 - random.random() / 10) if sequence > 1 else 0.0  # noqa: S311
-            await asyncio.wait({client.closed}, timeout=agent.heartbeat_s + slack_s)
-            if ended:
-                log.warning("the session of %s with %s ended: %s", agent.name, endpoint, ended[0])
-                return
-            agent.send(AgentMessage(heartbeat=Heartbeat(sequence=sequence)))
+    def _free_address(self) -> str:
+        taken = set(self._pods.values())
+        return next(address for number in count(2) if (address := str(self._range[number])) not in taken)

@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 import pytest
 
-from chaos.flood.handshakes import tls_of_node
 from chaos.flood.kube import KubeClient, kube_client
+from chaos.flood.simulated_agent import credentials_of_node
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.transport.tls import client_context
 from tests.e2e.machine_network_support import Cluster, network_pod
@@ -57,7 +57,7 @@ def endpoint_of(cluster: Cluster) -> str:
 async def with_twin(cluster: Cluster) -> AsyncIterator[KubeClient]:
     """Run the simulated agent ``twin``, and yield a client of the administrator."""
     pki, endpoint = pki_of(cluster.machines.folder / "m1"), endpoint_of(cluster)
-    twin = BusyAgent("twin", [endpoint], tls_of_node(str(pki.ca), "twin"))
+    twin = BusyAgent("twin", [endpoint], credentials_of_node(pki.ca, "twin"))
     running = asyncio.create_task(twin.run())
     async with kube_client([f"https://{endpoint}"], client_context(pki.admin)) as client:
         await until(client, "/api/v1/nodes", lambda nodes: sum(map(is_ready, nodes)) == 2)

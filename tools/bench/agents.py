@@ -1,4 +1,9 @@
-"""Thousands of simulated node agents in a process, for `make scale SCALE=--agents`."""
+"""Thousands of simulated node agents in a process, for `make scale SCALE=--agents`.
+
+``python -m tools.bench.agents FOLDER FIRST END`` simulates the nodes from ``simulated-FIRST`` up to, but without,
+``simulated-END`` in a local cluster. All connect from one address, because gRPC cannot choose another. A replica paces
+the handshakes of one address as those of one client, so these agents move more slowly than agents on real machines.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +12,12 @@ import gc
 import logging
 import sys
 import time
-from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
 import uvloop
 
-from chaos.flood.handshakes import tls_of_node
-from chaos.flood.simulated_agent import CAPACITY
+from chaos.flood.simulated_agent import CAPACITY, credentials_of_node
 from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
 from tools.bench.agent_traffic import BusyAgent
@@ -28,8 +31,6 @@ PROCESS: Final = "simulated-nodes"
 _LATE_S: Final = 0.5
 #: Number of new nodes that register at the same time.
 _JOINING: Final = 4
-#: Each agent has its own address, as on real machines. A replica paces the handshakes of one address as of one client.
-_FIRST_ADDRESS: Final = IPv4Address("127.20.0.1")
 
 
 def room_for(nodes: int) -> tuple[str, ...]:
@@ -41,20 +42,19 @@ def start_agents(ours: BenchCluster, numbers: range, process: str = PROCESS) -> 
     """Start a process that simulates the nodes with these numbers."""
     cluster = ours.cluster
     argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(numbers.start), str(numbers.stop)]
-    # Each TLS connection has a buffer of 256 KiB. As a mapping of its own, only its used part takes memory.
-    env = {**programs.environment(), "MALLOC_MMAP_THRESHOLD_": str(200 * 1024)}
-    cluster.processes.start(process, argv, env=env, cwd=Path(__file__).parents[2])
+    cluster.processes.start(process, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
 
 
 async def _simulate(cluster: LocalCluster, nodes: range) -> None:
-    authority, numbers = str(cluster.pki.ca) if cluster.spec.tls else "", iter(nodes)
+    numbers = iter(nodes)
 
     async def join() -> None:
         for number in numbers:
-            name, source = f"simulated-{number}", str(_FIRST_ADDRESS + number)
-            agent = BusyAgent(name, cluster.spec.endpoints, tls_of_node(authority, name) if authority else None, source)
+            name = f"simulated-{number}"
+            credentials = credentials_of_node(cluster.pki.ca, name) if cluster.spec.tls else None
+            agent = BusyAgent(name, cluster.spec.endpoints, credentials)
             tasks.create_task(agent.run())
-            await agent.welcomed.wait()
+            await agent.has_joined.wait()
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(_limit_pauses())
@@ -70,8 +70,9 @@ async def _limit_pauses() -> None:
         began_s = time.monotonic()
         await asyncio.sleep(_LATE_S)
         if (late_s := time.monotonic() - began_s - _LATE_S) > _LATE_S:
-            log.warning("at %s, all simulated agents were %.1f s late", time.strftime("%T", time.gmtime()), late_s)
+            log.warning("all simulated agents were %.1f s late", late_s)
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
     uvloop.run(_simulate(LocalCluster.open(Path(sys.argv[1])), range(int(sys.argv[2]), int(sys.argv[3]))))

@@ -11,9 +11,6 @@ from typing import Any, cast
 import pytest
 from click.testing import CliRunner
 
-from chaos.flood.simulated_agent import SimulatedAgent
-from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Assignments, ReplicaMessage, StatusAck, Welcome
 from tools.bench.agents import room_for
 from tools.bench.kubelets import ready_status
 from tools.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
@@ -206,21 +203,6 @@ def test_a_kubelet_reports_a_pod_ready_and_keeps_its_other_conditions() -> None:
         "PodScheduled",
         "Ready",
     ]
-
-
-def test_an_agent_reports_pods_ready_once_and_again_in_a_new_session() -> None:
-    agent, sent = SimulatedAgent("node-1"), list[AgentMessage]()
-    agent.send = sent.append
-    pods = [Pod(metadata={"uid": uid}, spec={"containers": [{"name": "main"}]}) for uid in "ab"]
-    welcome = ReplicaMessage(welcome=Welcome(pod_cidr="10.0.1.0/24", heartbeat_interval_ms=500))
-    assigned = ReplicaMessage(assignments=Assignments(upserts=pods))
-    stored = ReplicaMessage(status_ack=StatusAck(sequence=1))
-    removed = ReplicaMessage(assignments=Assignments(removed_uids=["a"]))
-    for message in (welcome, assigned, stored, assigned, removed, welcome):
-        agent.receive(message.SerializeToString())
-    reported = [[(r.uid, r.status.phase, r.status.podIP) for r in message.statuses.reports] for message in sent]
-    assert reported == [[("a", "Running", "10.0.1.2"), ("b", "Running", "10.0.1.3")], [("b", "Running", "10.0.1.3")]]
-    assert agent.hello().hello.running_pod_uids == ["b"]
 
 
 @pytest.mark.parametrize(
