@@ -17,6 +17,7 @@ __all__ = ["KubeClient", "RequestFailedError", "kube_client"]
 #: Time limit for a request, including its retries.
 _REQUEST_S: Final = 60.0
 _RETRY_S: Final = 0.01
+_PATIENT_RETRY_S: Final = 1.0
 _PAGE: Final = 500
 _CREATORS: Final = 8
 #: The most connections to each server.
@@ -58,10 +59,13 @@ class _GradualConnections:
 
 
 class KubeClient:
-    """Sends each attempt to the next server, in turn."""
+    """Sends each attempt to the next server, in turn. A ``patient`` client is for overloaded servers: its requests
+    have no time limit, and it pauses for a second between attempts."""
 
-    def __init__(self, session: aiohttp.ClientSession, urls: Iterable[str]) -> None:
+    def __init__(self, session: aiohttp.ClientSession, urls: Iterable[str], *, patient: bool = False) -> None:
         self._session = session
+        self._limit_s = None if patient else _REQUEST_S
+        self._retry_s = _PATIENT_RETRY_S if patient else _RETRY_S
         self._urls = cycle(urls)
 
     async def get(self, path: str, **query: str) -> Any:
@@ -101,7 +105,7 @@ class KubeClient:
         trouble = ""
         headers = {"Content-Type": "application/merge-patch+json"} if method == "PATCH" else None
         try:
-            async with asyncio.timeout(_REQUEST_S):
+            async with asyncio.timeout(self._limit_s):
                 while True:
                     url = next(self._urls) + path
                     try:
@@ -117,7 +121,7 @@ class KubeClient:
                         trouble = f"status {answer.status}: {text[:300].decode(errors='replace')}"
                         if answer.status < 500 and answer.status != _TOO_MANY_REQUESTS:
                             raise RequestFailedError(f"{method} {path} was refused with {trouble}")
-                    await asyncio.sleep(_RETRY_S)
+                    await asyncio.sleep(self._retry_s)
         except TimeoutError as error:
             raise RequestFailedError(f"{method} {path} got no answer in {_REQUEST_S:g} s. {trouble}".strip()) from error
 
@@ -142,12 +146,12 @@ class KubeClient:
                 version = "" if error.status == 410 else version
             except aiohttp.ClientError:
                 pass  # the server has died, so ask the next one
-            await asyncio.sleep(10 * _RETRY_S)
+            await asyncio.sleep(max(10 * _RETRY_S, self._retry_s))
 
 
 @asynccontextmanager
 async def kube_client(
-    urls: Iterable[str], tls: ssl.SSLContext | None, *, connects_gradually: bool = False
+    urls: Iterable[str], tls: ssl.SSLContext | None, *, connects_gradually: bool = False, patient: bool = False
 ) -> AsyncIterator[KubeClient]:
     """Connect to these servers. With ``connects_gradually``, a slow server causes no burst of handshakes."""
     async with aiohttp.ClientSession(
@@ -159,4 +163,4 @@ async def kube_client(
         timeout=aiohttp.ClientTimeout(),
         middlewares=[_GradualConnections()] if connects_gradually else [],
     ) as session:
-        yield KubeClient(session, urls)
+        yield KubeClient(session, urls, patient=patient)

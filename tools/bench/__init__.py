@@ -11,5 +11,6 @@ Start with ``__main__`` for the first, and with ``scale`` for the second.
   etcd and KWOK, and ``release`` prepares an earlier release.
 - Simulated nodes: ``kubelets``, ``agents`` and ``kwok``. ``observer``, ``prober``, ``usage`` and ``looplag`` watch a
   cluster, and ``scale_verdict`` judges it.
+- ``overload`` is the experiment of `make overload`, and a case of the benchmark.
 - Programs for profiling: ``cost``, ``fronts`` and ``steps``, with ``definitions``.
 """
