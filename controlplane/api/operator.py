@@ -62,7 +62,7 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
     def status(self) -> operator_pb2.StatusResponse:
         """The answer to ``Status``."""
         store, status = self._store, replica_status(self._raft.status(), self._clock, self._started_s)
-        status.revision, status.compact_revision = store.revision, store.compact_revision
+        status.revision, status.compact_revision = store.hashed_revision, store.compact_revision
         status.keys, status.size_bytes, status.state_hash = store.key_count, store.size_bytes, store.state_hash()
         self._describe(status)
         return status

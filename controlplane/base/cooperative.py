@@ -9,6 +9,8 @@ All background work shares one budget in each iteration of the loop:
   in each slice. A loop uses :class:`CooperativeLoop`. A pure decision about many objects is a generator that yields
   after each object, for :func:`run_cooperatively`. A function on one large object runs in :func:`call_cooperatively`.
 
+Raft applies log entries in a :class:`SlicedCall`, which has its own budget, because all writes wait for it.
+
 Timed work begins as short work, so a small list never waits behind large ones. Caches change between two slices. So a
 caller that writes according to a decision must check its expectations before it reads the caches, not after.
 """
@@ -16,10 +18,12 @@ caller that writes according to a decision must check its expectations before it
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
-from collections.abc import Callable, Generator, Hashable
+from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
+from itertools import chain
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -29,8 +33,9 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.gaps import Gap
 
 __all__ = [
-    "LONG_S", "LONG_S_MAX", "SHORT_US", "STEPS_A_PASS", "CooperativeLoop", "Parts", "call_cooperatively",
-    "has_background_work", "is_cooperative", "let_others_run", "run_cooperatively", "share_loop", "wake_in_turn",
+    "LONG_S", "LONG_S_MAX", "SHORT_US", "STEPS_A_PASS", "CooperativeLoop", "Parts", "SlicedCall", "call_cooperatively",
+    "has_background_work", "in_steps", "is_cooperative", "let_others_run", "run_cooperatively", "share_loop",
+    "steps_of", "wake_in_turn",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -241,6 +246,10 @@ async def run_cooperatively(parts: Parts[T], clock: Clock) -> T:
 
 #: Work on a smaller object takes only some milliseconds, which is as long as one slice.
 _LARGE_BYTES: Final = 32 * 1024
+#: The items between two calls of :func:`let_others_run`. Deleting this many keys takes about a millisecond.
+_STEP_ITEMS = 128
+#: Each thread's idle greenlet for a :class:`SlicedCall`, because a new one would slow down every small write.
+_spare: Final = threading.local()
 #: Each event loop's lock. The task that holds it runs a long call.
 _long_calls: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Lock]] = WeakKeyDictionary()
 
@@ -256,10 +265,12 @@ async def call_cooperatively(size_bytes: int, function: Callable[P, T], *args: P
     if size_bytes < _LARGE_BYTES:
         return function(*args, **kwargs)
     async with _long_calls.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
-        call = _Call(partial(copy_context().run, function, *args, **kwargs), CooperativeLoop(_MACHINE))
+        turns = CooperativeLoop(_MACHINE)
+        call = _Call(partial(copy_context().run, function, *args, **kwargs))
+        call.turns = turns
         try:
             while True:
-                await call.turns.give()
+                await turns.give()
                 result: T = call.switch()
                 if call.dead:
                     return result
@@ -275,7 +286,8 @@ def is_cooperative() -> bool:
 
 
 def let_others_run() -> None:
-    """Let the event loop run, if this is part of a :func:`call_cooperatively` and other tasks have waited long enough.
+    """Let the event loop run, if this is part of a :func:`call_cooperatively` or a :class:`SlicedCall`, and other tasks
+    have waited long enough.
 
     Never call this while you hold a lock. The loop may need the same lock, and would wait forever.
     """
@@ -284,9 +296,72 @@ def let_others_run() -> None:
         call.parent.switch()
 
 
+def steps_of(items: Sequence[T]) -> Iterable[Sequence[T]]:
+    """Divide the items into steps, and call :func:`let_others_run` between two steps."""
+    return (items,) if len(items) <= _STEP_ITEMS else _steps_of(items)
+
+
+def _steps_of(items: Sequence[T]) -> Iterable[Sequence[T]]:
+    for start in range(0, len(items), _STEP_ITEMS):
+        if start:
+            let_others_run()
+        yield items[start : start + _STEP_ITEMS]
+
+
+def in_steps(items: Sequence[T]) -> Iterable[T]:
+    """Iterate over the items, and call :func:`let_others_run` from time to time."""
+    return items if len(items) <= _STEP_ITEMS else chain.from_iterable(_steps_of(items))
+
+
+class SlicedCall:
+    """Calls a function that pauses at :func:`let_others_run` when its slice of time is over. The owner decides when the
+    function continues, so no event loop is needed."""
+
+    def __init__(self, function: Callable[[], None], clock: Clock) -> None:
+        self.function = function
+        self._clock = clock
+        self._end_s = 0.0
+        self._paused: _Call | None = None
+
+    @property
+    def is_paused(self) -> bool:
+        return self._paused is not None
+
+    @property
+    def are_over(self) -> bool:
+        """Whether the present slice is over."""
+        return self._clock.monotonic() >= self._end_s
+
+    def run_until(self, end_s: float) -> None:
+        """Continue the paused call, or begin a new one. Exceptions of the function are passed on."""
+        call = self._paused or vars(_spare).pop("call", None) or _Call(_call_repeatedly)
+        self._paused = None
+        self._end_s = end_s
+        call.turns = self
+        call.gr_context = getcurrent().gr_context
+        has_returned = call.switch()
+        if has_returned:
+            del call.turns
+            call.gr_context = None
+            _spare.call = call
+        else:
+            self._paused = call
+
+    def abandon(self) -> None:
+        """End a paused call where it is."""
+        if self._paused is not None:
+            self._paused.throw()
+            self._paused = None
+
+
+def _call_repeatedly() -> None:
+    call: Any = getcurrent()
+    while True:
+        call.turns.function()
+        call.parent.switch(True)
+
+
 class _Call(greenlet):
     """A function call that can pause."""
 
-    def __init__(self, function: Callable[[], Any], turns: CooperativeLoop) -> None:
-        super().__init__(function)
-        self.turns = turns
+    turns: CooperativeLoop | SlicedCall

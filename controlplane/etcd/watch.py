@@ -353,7 +353,9 @@ class _Stream:
                 if self._ready:
                     watch_id = next(iter(self._ready))
                     await self._serve(self._ready.pop(watch_id))
-            if self._progress_asked:  # no watch is ready, so every watch of the stream has received everything
+            if self._progress_asked:  # within a large log entry, a watch may have events before it is woken
+                self._ready.update({watch.id: watch for watch in self._watches.values() if not watch.watcher.synced})
+            if self._progress_asked and not self._ready:  # every watch of the stream has received everything
                 self._progress_asked = False
                 if all(self._has_begun(watch) for watch in self._watches.values()):
                     await self._context.write(rpc_pb2.WatchResponse(header=self._kv.header(), watch_id=-1))

@@ -194,8 +194,9 @@ class Mirror:
             kvs = changes.pop(revision)
             versions = [(kv.key, _version_of(kv, sub)) for sub, kv in enumerate(kvs)]
             keyspace.skip_to(revision - 1)
-            keyspace.load_events(versions)
-            self.watches.notice(revision, keyspace.events(revision))
+            for key, version in versions:
+                keyspace.load_event(key, version)
+            self.watches.notice(revision, keyspace.commit())
             self.last_change = kvs[-1]
             if any(key == RECORD_KEY for key, _ in versions):
                 self._connection.disconnect()  # the new connections check the record

@@ -363,6 +363,7 @@ class Core:
     def abandon(self, reason: str) -> Ready:
         """Give every waiting caller an outcome, because the replica stops now."""
         self._reads_need_no_step = False
+        self.engine.applying.abandon()
         self._proposals.abandon(reason)
         self._reads.abandon()
         self._end_transfer(StatusError(Code.UNAVAILABLE, "etcdserver: server stopped"))

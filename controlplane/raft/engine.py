@@ -10,6 +10,7 @@ committed entries, which are passed one by one to a callback. Facts that may sur
   them.
 * Entries are applied after the tick, not in it. So the followers are told first which entries are committed, and apply
   them at the same time as this replica.
+* A large entry is applied in slices, with steps between them. It counts as applied after its last slice.
 * The log determines who votes. Each CONFIG entry holds a membership, which is in force as soon as the entry is
   appended. The library calls learners read-only nodes: they receive the log and do not count towards a majority.
 * The library's own dumps are not used as snapshots. Other modules create and transfer snapshots: see ``behind`` and
@@ -22,6 +23,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import SlicedCall
 from controlplane.base.errors import CorruptStateError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
@@ -34,9 +36,8 @@ from controlplane.raft.replication import Replication
 from controlplane.raft.storage import RaftJournal
 from controlplane.raft.types import Member
 
-#: Applying entries pauses after this time for messages and heartbeats. After a restart there may be several seconds of
-#: entries to apply.
-_APPLY_S = 0.02
+#: Applying pauses after this time for messages and heartbeats, between two entries or within a large one.
+_APPLY_S = 0.01
 
 
 class Engine(LibraryRaft):
@@ -84,6 +85,8 @@ class Engine(LibraryRaft):
         self._idle_index, self._idle_from = 0, 0.0
         self._apply_entry = apply
         self._on_config = on_config
+        #: Applies the committed entries. While it is paused, the state machine holds a part of an entry.
+        self.applying = SlicedCall(self._apply_committed, clock)
         #: The newest commit index that followers were told.
         self._told_commit_index = 0
         if memberships is None:
@@ -318,17 +321,19 @@ class Engine(LibraryRaft):
             return
         now = self._clock.monotonic
         began_s = now()
+        self.applying.run_until(began_s + _APPLY_S)
+        busy_s = now() - began_s
+        if busy_s * 1000 > self._config.heartbeat_ms:
+            # A part that cannot be divided takes long on every replica at the same time, and meanwhile no replica
+            # answers heartbeats. If that counted as silence, a committed entry could cost the leader its term.
+            self._elections.busy(busy_s)
+
+    def _apply_committed(self) -> None:
         for command, index, term in self.entries(self.applied_index + 1, self.commit_index + 1):
             self._apply(command, index, term)
             self._SyncObj__raftLastApplied = index
-            if now() - began_s >= _APPLY_S:
+            if self.applying.are_over:
                 break
-        busy_s = now() - began_s
-        if busy_s * 1000 > self._config.heartbeat_ms:
-            # A large entry takes long to apply, on this replica and on every follower at the same time, and meanwhile
-            # no replica answers heartbeats. If that counted as silence, a committed entry could cost the leader its
-            # term.
-            self._elections.busy(busy_s)
 
     def synced_slowly(self, seconds: float) -> None:
         """Record that a sync has kept this replica from its messages for a long time. The peers are not to blame."""
@@ -375,6 +380,7 @@ class Engine(LibraryRaft):
             raise CorruptStateError(
                 f"snapshot {index} is installed but the log holds {self.first_index}-{self.last_index}"
             )
+        self.applying.abandon()  # the snapshot contains the entry
         self.applied_index = index
         self.set_commit(index)
         if membership is not None:

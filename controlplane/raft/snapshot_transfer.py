@@ -59,6 +59,8 @@ _QUIET_BYTES = 1 << 20
 _QUIET_S = 5.0
 #: Time until the next attempt after a disk error.
 _RETRY_S = 30.0
+#: How often a snapshot checks whether a large entry has ended.
+_MID_ENTRY_S = 0.01
 
 
 T = TypeVar("T")
@@ -209,6 +211,7 @@ class SnapshotTransfer:
 
     async def _save(self) -> tuple[SnapshotRef, int]:
         """Save a snapshot. Returns the snapshot and its revision."""
+        await self._end_of_entry()
         if self._newest is not None and self._newest.index == self._core.engine.applied_index:
             # This snapshot holds the whole present state, and may be on its way to a follower.
             return self._newest, self._state_machine.revision
@@ -222,12 +225,18 @@ class SnapshotTransfer:
 
     async def file(self) -> AsyncIterator[bytes]:
         """The bytes of a snapshot file of the present state. The file is not saved on this replica."""
+        await self._end_of_entry()
         header, chunks = self._begin_cut()
         encoder = SnapshotEncoder(header)
         yield encoder.begin()
         for chunk in chunks:
             yield await self._io(partial(encoder.chunk, chunk))
         yield encoder.finish()
+
+    async def _end_of_entry(self) -> None:
+        """Wait while the state holds a part of an entry, because a snapshot stands for whole entries."""
+        while self._core.engine.applying.is_paused:
+            await self._clock.sleep(_MID_ENTRY_S)
 
     def _begin_cut(self) -> tuple[SnapshotHeader, Iterator[bytes]]:
         engine = self._core.engine

@@ -80,7 +80,11 @@ class StateMachine(Protocol):
 
     def apply(self, index: int, term: int, proposals: Sequence[Proposal], batch_format: int) -> list[bytes]:
         """Apply one committed log entry, a Batch of the given format, and return one reply for each proposal, in order.
-        This is synchronous and does no I/O."""
+        This does no I/O.
+
+        Long work must call ``let_others_run``, where it may pause for other tasks. During a pause, no other entry is
+        applied and no snapshot is cut. If a snapshot replaces the state or the replica stops, the call never continues.
+        """
         ...
 
     def snapshot(self) -> Iterable[bytes]:

@@ -12,6 +12,7 @@ from itertools import islice
 from struct import Struct
 from typing import Final
 
+from controlplane.base.cooperative import in_steps, steps_of
 from controlplane.base.limits import DEDUP_BYTES_MAX, DEDUP_ENTRIES_MAX
 
 #: Memory that an entry needs in addition to its reply.
@@ -21,6 +22,8 @@ _ENTRY_BYTES: Final = 64
 _RECENT_MIN: Final = 1024
 _LENGTHS: Final = Struct(">II")
 _DIGEST_BYTES: Final = 16
+#: A longer reply is hashed in pieces of this size.
+_PIECE_BYTES: Final = 8_192
 
 
 class Dedup:
@@ -86,18 +89,22 @@ class StateHash:
     def __init__(self, chain: bytes = b"\0" * 16, revision: int = 1, published: bytes = b"\0" * 16) -> None:
         self.chain = chain
         self.published = published
-        self._revision = revision
+        self.revision = revision
         self._recent = {revision: published}
         self._marks: dict[int, bytes] = {}
         #: Data that were applied since the chain was last extended.
-        self._loose: list[bytes] = []
+        self._loose: list[bytes | memoryview] = []
 
     def add(self, request_id: bytes, reply: bytes, frames: Sequence[bytes]) -> None:
         """Add one applied proposal, and the frames of the versions that it wrote, to the next link of the chain."""
         loose = self._loose
         loose.append(_LENGTHS.pack(len(request_id), len(reply)))
         loose.append(request_id)
-        loose.append(reply)
+        if len(reply) <= _PIECE_BYTES:
+            loose.append(reply)
+        else:
+            view = memoryview(reply)
+            loose.extend([view[at : at + _PIECE_BYTES] for at in in_steps(range(0, len(reply), _PIECE_BYTES))])
         loose.extend(frames)
 
     def link(self, revision: int, *, alone: bool) -> None:
@@ -105,13 +112,14 @@ class StateHash:
         they are one write of an entry of format 1."""
         if not self._loose:
             return
-        data = b"".join((self.chain, *self._loose))
-        self._loose.clear()
         # One SHA-256 over many writes takes a third of the time of a BLAKE2 for each write.
-        digest = blake2b(data, digest_size=_DIGEST_BYTES) if alone else sha256(data)
+        digest = blake2b(self.chain, digest_size=_DIGEST_BYTES) if alone else sha256(self.chain)
+        for step in steps_of(self._loose):
+            digest.update(b"".join(step))
+        self._loose.clear()
         self.chain = digest.digest()[:_DIGEST_BYTES]
-        if revision != self._revision:
-            self._revision = revision
+        if revision != self.revision:
+            self.revision = revision
             self.published = self._recent[revision] = self.chain
             if len(self._recent) > 2 * _RECENT_MIN:
                 _forget_oldest(self._recent)

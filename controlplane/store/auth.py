@@ -32,6 +32,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
+from controlplane.base.cooperative import in_steps
 from controlplane.base.errors import CorruptStateError
 from controlplane.base.limits import AUTH_NAME_CHARS_MAX, AUTH_PERMISSIONS_PER_ROLE_MAX, AUTH_ROLES_MAX, AUTH_USERS_MAX
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -454,7 +455,7 @@ def check_lease_write(auth: Auth, leases: Leases, user: str, id: int) -> None:
     """Check whether a user may revoke or renew a lease, or attach a key to it. Raises StatusError."""
     lease = leases.get(id)
     if lease is not None and not auth.is_root(user):
-        for key in lease.keys:
+        for key in in_steps(lease.unsorted_keys):
             check_write(auth, user, key)
 
 
@@ -462,7 +463,7 @@ def check_lease_read(auth: Auth, leases: Leases, user: str, id: int) -> None:
     """Check whether a user may list the keys of a lease. Raises StatusError."""
     lease = leases.get(id)
     if lease is not None and not auth.is_root(user):
-        for key in lease.keys:
+        for key in in_steps(lease.unsorted_keys):
             check_read(auth, user, key)
 
 

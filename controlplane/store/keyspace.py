@@ -31,12 +31,14 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
+from operator import itemgetter
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from sortedcontainers import SortedList
 
+from controlplane.base.cooperative import in_steps, let_others_run
 from controlplane.store.pin import Pin
 from controlplane.store.wire import version_frame
 
@@ -102,6 +104,8 @@ class KeyEvent(NamedTuple):
 
 
 _CHUNK_KEYS = 256
+#: A revision with more events is large. Nothing looks at all events of a large revision without a pause.
+LARGE_EVENTS = 512
 #: Maximum number of paginated lists whose remaining count is remembered, and the maximum size of their ranges.
 _NOTED_COUNTS_MAX, _NOTED_RANGE_BYTES_MAX = 256, 4_096
 #: Memory that a retained version needs in addition to its frame, for its objects and table entries. Measured: 370 to
@@ -132,6 +136,8 @@ class Keyspace:
         self._sweeping: list[KeyEvent] = []
         self._pins: WeakSet[Pin] = WeakSet()
         self._open: list[KeyEvent] = []  # events of the revision that is not committed yet
+        self._open_descents: list[int] = []  # positions in _open whose key is lower than the key before
+        self._descents: dict[int, list[int]] = {}  # the same for each large revision
         self._dismantled = False
         self._noted_counts: dict[tuple[KeyRange, int], int] = {}
 
@@ -155,17 +161,6 @@ class Keyspace:
         if before is not None:
             self._record(key, self._tombstone(key), before)
         return before
-
-    def delete_all(self, keys: KeyRange) -> list[tuple[bytes, Version]]:
-        """Delete all keys in the range. Returns the keys in order, with their deleted versions. This updates the sorted
-        list of keys only once, which is faster than repeated calls of :meth:`delete`."""
-        found = [(key, self._live[key]) for key in self.keys(keys)]
-        for key, before in found:
-            self._note(key, self._tombstone(key), before)
-        first = self._order.bisect_left(keys.low)
-        del self._order[first : first + len(found)]
-        self._dead.update([key for key, _ in found])
-        return found
 
     def _tombstone(self, key: bytes) -> Version:
         return _make_version(key, b"", self.revision + 1, 0, 0, 0, len(self._open))
@@ -206,7 +201,12 @@ class Keyspace:
             self._live[key] = after
         elif before is not None:
             del self._live[key]
-        self._open.append(tuple.__new__(KeyEvent, (key, after, previous)))
+        self._add_event(key, after, previous)
+
+    def _add_event(self, key: bytes, version: Version, previous: Version | None) -> None:
+        if self._open and key < self._open[-1].key:
+            self._open_descents.append(len(self._open))
+        self._open.append(tuple.__new__(KeyEvent, (key, version, previous)))
 
     @property
     def changed(self) -> bool:
@@ -220,6 +220,9 @@ class Keyspace:
             self.revision += 1
             self._log.append(events)
             self._open = []
+            if len(events) > LARGE_EVENTS:
+                self._descents[self.revision] = self._open_descents.copy()
+            self._open_descents.clear()
         return events
 
     # -- reads
@@ -240,13 +243,12 @@ class Keyspace:
 
     def scan(self, keys: KeyRange, limit: int = 0) -> list[Version]:
         """Present versions in key order, at most ``limit`` if it is not 0."""
-        found = islice(self._order.irange(keys.low, keys.high, (True, False)), limit or None)
         live = self._live
-        return [live[key] for key in found]
+        return [live[key] for key in in_steps(self.keys(keys, limit))]
 
-    def keys(self, keys: KeyRange) -> list[bytes]:
-        """Keys that exist now, in order."""
-        return list(self._order.irange(keys.low, keys.high, (True, False)))
+    def keys(self, keys: KeyRange, limit: int = 0) -> list[bytes]:
+        """Keys that exist now, in order, at most ``limit`` if it is not 0."""
+        return list(islice(self._order.irange(keys.low, keys.high, (True, False)), limit or None))
 
     def scan_at(self, keys: KeyRange, revision: int) -> Iterator[Version]:
         """Versions at a past revision, in key order. They are read lazily, and writes may happen between two items."""
@@ -268,6 +270,7 @@ class Keyspace:
             if len(chunk) < _CHUNK_KEYS:
                 return
             low, inclusive = chunk[-1], False
+            let_others_run()
 
     def count(self, keys: KeyRange) -> int:
         """Number of keys that exist now, in logarithmic time."""
@@ -279,7 +282,8 @@ class Keyspace:
 
     def count_at(self, keys: KeyRange, revision: int) -> int:
         """Number of keys that existed at a past revision. This is the present number minus the later changes."""
-        if self.revision - revision > self.count_retained(keys):  # then there are fewer keys than revisions to look at
+        has_large = len(self._open) > LARGE_EVENTS or revision < next(reversed(self._descents), 0)
+        if has_large or self.revision - revision > self.count_retained(keys):  # then the keys are fewer than the events
             return sum(1 for _ in self.scan_at(keys, revision))
         since = chain.from_iterable(self.events(later) for later in range(revision + 1, self.revision + 1))
         return self.count(keys) - sum(event.keys_added for event in chain(since, self._open) if event.key in keys)
@@ -308,6 +312,21 @@ class Keyspace:
         """The events of a retained revision. Empty if the revision has no events or is no longer retained."""
         at = revision - self._log_first
         return self._log[at] if 0 <= at < len(self._log) else ()
+
+    def spans(self, revision: int, keys: KeyRange) -> list[range] | None:
+        """The positions of the events of these keys in a large revision, or None if the revision is not large. Deletes
+        of ranges and of leases make their events in key order, so a binary search finds them."""
+        descents = self._descents.get(revision)
+        if descents is None:
+            return None
+        events, key_of = self.events(revision), itemgetter(0)
+        found = []
+        for start, end in pairwise([0, *descents, len(events)]):
+            first = bisect_left(events, keys.low, start, end, key=key_of)
+            last = end if keys.high is None else bisect_left(events, keys.high, first, end, key=key_of)
+            if first < last:
+                found.append(range(first, last))
+        return found
 
     def changes_of(self, keys: KeyRange, since: int, versions_max: int) -> tuple[list[int], int]:
         """Find the revisions from ``since`` on that changed any of these keys. ``since`` must be after the compacted
@@ -389,6 +408,7 @@ class Keyspace:
         if 0 <= at < len(self._log):
             self._sweeping += self._log[at]
             self._log[at] = ()
+        self._descents.pop(self._swept, None)
         self._swept += 1
         events = self.events(self._swept)
         self._sweeping += events
@@ -422,6 +442,7 @@ class Keyspace:
                 gone += 1
         if gone <= 0:
             return 0
+        gone = min(gone, _CHUNK_KEYS)  # the key's other events free the other versions
         freed_bytes = sum(_VERSION_BYTES + len(version.frame) for version in islice(old, gone))
         self.size_bytes -= freed_bytes
         self._freed_bytes += freed_bytes
@@ -464,6 +485,8 @@ class Keyspace:
         if self._pins:
             return True
         self._dismantled = True
+        self._sweeping += self._open
+        self._open = []
         left = keys_max
         while left > 0 and (self._log or self._sweeping):
             if self._sweeping:
@@ -493,33 +516,20 @@ class Keyspace:
         self.size_bytes -= _VERSION_BYTES + len(version.frame)
         return version
 
-    def load_events(self, versions: list[tuple[bytes, Version]]) -> None:
-        """Replay the events of one revision. The events of the compact revision are only added to the log, because the
-        loaded keys already include them."""
-        revision = versions[0][1].mod_revision
-        if revision == self.compact_revision:
-            self._log = [tuple(KeyEvent(key, version, None) for key, version in versions)]
-            return
-        if len(versions) > _CHUNK_KEYS and not any(version.version for _, version in versions):
-            self._load_deletes(versions)
+    def load_event(self, key: bytes, version: Version) -> None:
+        """Replay one event. :meth:`commit` ends its revision. An event of the compact revision is only added to
+        the log, because the loaded keys already include it."""
+        before = self._live.get(key)
+        if version.mod_revision == self.compact_revision:
+            self.revision = self.compact_revision - 1  # the commit makes this revision again
+            self._log = []
+            self._add_event(key, version, None)
+        elif before is None and version.version == 1 and key not in self._old:
+            # Most events create a new key, which replaces no version.
+            self.load_key(key, version)
+            self._add_event(key, version, None)
         else:
-            for key, version in versions:
-                before = self._live.get(key)
-                if before is None and version.version == 1 and key not in self._old:
-                    # Most events create a new key, which replaces no version.
-                    self.load_key(key, version)
-                    self._open.append(tuple.__new__(KeyEvent, (key, version, None)))
-                else:
-                    self._record(key, version, before)
-        self.commit()
-
-    def _load_deletes(self, versions: list[tuple[bytes, Version]]) -> None:
-        """Replay a delete of many keys. This updates the sorted list of keys only once."""
-        for key, version in versions:
-            self._note(key, version, self._live.get(key))
-        gone = dict.fromkeys([key for key, _ in versions])
-        self._order = SortedList([key for key in self._order if key not in gone])
-        self._dead.update(gone)
+            self._record(key, version, before)
 
 
 class KeyspaceHistory:

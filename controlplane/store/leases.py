@@ -11,7 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
+from heapq import merge
 from typing import Final
+
+from controlplane.base.cooperative import in_steps, steps_of
 
 #: Memory that a lease needs, including the leader's timer.
 LEASE_BYTES: Final = 512
@@ -35,6 +38,11 @@ class Lease:
         return tuple(sorted(self._keys))
 
     @property
+    def unsorted_keys(self) -> list[bytes]:
+        """A copy of the keys that are attached now."""
+        return list(self._keys)
+
+    @property
     def key_count(self) -> int:
         return len(self._keys)
 
@@ -46,6 +54,12 @@ class Lease:
 
     def __repr__(self) -> str:
         return f"Lease(id={self.id:x}, ttl_s={self.ttl_s}, remaining_ttl_s={self.remaining_ttl_s})"
+
+
+def in_order(keys: list[bytes]) -> list[bytes]:
+    """Sort keys in steps."""
+    merged = merge(*[sorted(step) for step in steps_of(keys)])
+    return [next(merged) for _ in in_steps(keys)]
 
 
 class LeaseChangeKind(Enum):

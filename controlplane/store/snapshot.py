@@ -255,10 +255,11 @@ class SnapshotReader:
         self._leases: dict[int, Lease] = {}
         self._auth: list[tuple[int, bytes]] = []
         self._seen: dict[int, int] = {}  # format 1: number of keys seen of each revision
-        self._revision_events: list[tuple[bytes, Version]] = []
-        self._event_revision = 0
+        #: The revision and the sub-revision of the last event.
+        self._event_revision = self._event_sub = 0
         self._pending: PendingRestore | None = None
-        self._leased: dict[bytes, None] = {}  # keys that have or had a lease
+        self._leased: dict[bytes, Lease] = {}  # the lease of each key that has one
+        self._revoked: dict[int, Lease] = {}  # leases that only the history names
 
     def feed(self, chunk: bytes) -> None:
         """Read the next part of the stream. If this raises CorruptStateError, the object cannot be used any more."""
@@ -292,13 +293,9 @@ class SnapshotReader:
         if keyspace.revision != header.revision:
             raise CorruptStateError(f"snapshot: revision {keyspace.revision}, the header says {header.revision}")
         self._dedup.floor = header.dedup_floor
-        for key in self._leased:
-            version = keyspace.get(key)
-            if version is None or not version.lease:
-                continue
-            if version.lease not in leases:
-                raise CorruptStateError(f"snapshot: a key has lease {version.lease:x}, which does not exist")
-            leases[version.lease].attach(key)
+        for lease in self._revoked.values():
+            if lease.key_count:
+                raise CorruptStateError(f"snapshot: a key has lease {lease.id:x}, which does not exist")
         chained = StateHash(header.chain, header.revision, header.state_hash)
         auth = load_auth(self._auth)
         return SnapshotState(header, keyspace, auth, leases, self._dedup, chained, self._pending)
@@ -343,7 +340,7 @@ class SnapshotReader:
         self._digest.update(before)
         if trailer != self._digest.digest():
             raise CorruptStateError("snapshot: checksum does not match")
-        self._close_revision()
+        self._keyspace.commit()
         self._ended = True
 
     def _take(self, kind: int, payload: bytes) -> None:
@@ -365,7 +362,7 @@ class SnapshotReader:
                 self._keyspace.load_key(key, version)
             else:
                 self._present[key] = version
-            self._note_lease(key, version)
+            self._note_lease(key, version.lease)
         elif kind == ord("L"):
             lease = LeaseRecord.FromString(payload)
             self._leases[lease.id] = Lease(lease.id, lease.ttl_s, lease.remaining_ttl_s)
@@ -385,16 +382,22 @@ class SnapshotReader:
 
     def _take_event(self, payload: bytes) -> None:
         kv = KeyValue.FromString(payload)
-        mod, events = kv.mod_revision, self._revision_events
-        if events and mod != self._event_revision:
-            self._close_revision()
-            events = self._revision_events
-        self._event_revision = mod
-        key, lease = kv.key, kv.lease
-        fields = (mod, kv.create_revision, kv.version, lease, frame_kv(payload), len(events))
-        events.append((key, tuple.__new__(Version, fields)))  # this takes half the time of Version(...)
-        if lease:
-            self._leased[key] = None
+        key, mod, lease = kv.key, kv.mod_revision, kv.lease
+        self._event_sub += 1
+        if mod != self._event_revision:
+            self._keyspace.commit()
+            self._event_revision = mod
+            self._event_sub = 0
+        fields = (mod, kv.create_revision, kv.version, lease, frame_kv(payload), self._event_sub)
+        version = tuple.__new__(Version, fields)  # this takes half the time of Version(...)
+        if self._present is None:
+            self._keyspace.load_event(key, version)
+        elif version.version:
+            self._present[key] = version
+        else:
+            self._present.pop(key, None)
+        if lease or key in self._leased:
+            self._note_lease(key, lease)
 
     def _begin(self, header: StateHeader) -> None:
         if header.format_version not in _READS:
@@ -404,23 +407,13 @@ class SnapshotReader:
         self._header = header
         self._keyspace.load_start(header.compact_revision)
 
-    def _note_lease(self, key: bytes, version: Version) -> None:
-        if version.lease:
-            self._leased[key] = None
-
-    def _close_revision(self) -> None:
-        events, present = self._revision_events, self._present
-        if not events:
-            return
-        self._revision_events = []
-        if present is None:
-            self._keyspace.load_events(events)
-            return
-        for key, version in events:
-            if version.version:
-                present[key] = version
-            else:
-                present.pop(key, None)
+    def _note_lease(self, key: bytes, lease_id: int) -> None:
+        if (held := self._leased.pop(key, None)) is not None:
+            held.detach(key)
+        if lease_id:
+            lease = self._leases.get(lease_id) or self._revoked.setdefault(lease_id, Lease(lease_id, 0))
+            lease.attach(key)
+            self._leased[key] = lease
 
 
 def restored_state(

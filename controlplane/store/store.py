@@ -12,8 +12,12 @@ the command.
 * Each proposal that changes keys makes one revision. A proposal without effect makes none.
 * A request id takes effect at most once (``applied_log``).
 
-All calls come from one event loop, and each runs to its end without yielding. This class satisfies
-``controlplane.raft.types.StateMachine`` without importing it.
+All calls come from one event loop. Only apply may pause, at ``let_others_run``, so that a large entry does not block
+the loop. Pauses change nothing in its result. Invariant: during a pause, readers and watchers see only whole proposals.
+They read the keyspace at its committed revision, and a proposal changes the other tables only after its last pause
+before the commit. The exceptions are snapshots and the keys of a lease: they must wait while ``is_mid_entry`` is set.
+
+This class satisfies ``controlplane.raft.types.StateMachine`` without importing it.
 """
 
 from __future__ import annotations
@@ -23,8 +27,9 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from controlplane.base.cooperative import in_steps, let_others_run
 from controlplane.base.encoding import BATCH_FORMAT_VERSION, HASHED_WHOLE_FORMAT
-from controlplane.base.errors import CorruptStateError, StatusError
+from controlplane.base.errors import CorruptStateError, StatusError, StoppedError
 from controlplane.base.limits import LEASE_TTL_S_MAX
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import (
@@ -43,7 +48,7 @@ from controlplane.store.applied_log import Dedup, StateHash
 from controlplane.store.auth import Auth, permit
 from controlplane.store.errors import OLD_REVISION_TEXT, USER_EMPTY_TEXT
 from controlplane.store.keyspace import Keyspace, KeyspaceHistory
-from controlplane.store.leases import LEASE_BYTES, Leases
+from controlplane.store.leases import LEASE_BYTES, Leases, in_order
 from controlplane.store.snapshot import PendingRestore, SnapshotState
 from controlplane.store.txn import (
     Scan,
@@ -77,6 +82,8 @@ class Store:
 
     def __init__(self, *, cluster_id: int = 0) -> None:
         self.cluster_id = cluster_id
+        #: Whether an entry was begun and not finished.
+        self.is_mid_entry = False
         self._applied_index = 0
         self._term = 0
         self._keyspace = Keyspace()
@@ -100,6 +107,11 @@ class Store:
     @property
     def revision(self) -> int:
         return self._keyspace.revision
+
+    @property
+    def hashed_revision(self) -> int:
+        """The revision of :meth:`state_hash`. It is lower than ``revision`` only within an entry."""
+        return self._hash.revision
 
     @property
     def compact_revision(self) -> int:
@@ -142,7 +154,7 @@ class Store:
         return self.leases.epoch
 
     def state_hash(self, revision: int = 0) -> str:
-        """Hex digest of everything applied up to the current revision, or up to a recent one. It is the same on all
+        """Hex digest of everything applied up to ``hashed_revision``, or up to a recent one. It is the same on all
         replicas at the same revision. It is empty if this replica does not know the revision's hash, because the
         revision is too old, is from before a restore, or is not reached yet. It is also empty if the revision was not
         the last one of its log entry."""
@@ -168,11 +180,13 @@ class Store:
             raise CorruptStateError(f"apply: index {index} after {self._applied_index}")
         self._term = max(self._term, term)  # a lease expiry that a leader of an older term proposed is refused
         replies: list[bytes] = []
-        for proposal in proposals:
+        self.is_mid_entry = True
+        for proposal in in_steps(proposals):
             replies.append(self._apply_once(index, proposal))
             if batch_format < HASHED_WHOLE_FORMAT:
                 self._hash.link(self._keyspace.revision, alone=True)
         self._hash.link(self._keyspace.revision, alone=False)
+        self.is_mid_entry = False
         self._applied_index = index
         self._hash.mark(index)
         # Memory is freed in small steps with each entry. So no entry takes long, regardless of how much was compacted
@@ -220,11 +234,11 @@ class Store:
             reply = _rejection(error)
             stale = error.message in _STALE
         events = self._keyspace.commit()
-        # Rejections are hashed, too. A replica that refuses a request that others accept is as wrong as one that writes
-        # something else.
-        self._hash.add(request_id, reply, [event.version.frame for event in events])
         if events:
             self.watches.notice(self._keyspace.revision, events)
+        # Rejections are hashed, too. A replica that refuses a request that others accept is as wrong as one that writes
+        # something else.
+        self._hash.add(request_id, reply, [event.version.frame for event in in_steps(events)])
         if request_id and not stale:
             self._dedup.remember(request_id, index, reply)
         return reply
@@ -251,9 +265,13 @@ class Store:
     def _run(self, kind: str | None, command: Command, index: int) -> Reply:
         match kind:
             case "txn":
-                return Reply(txn=run_txn(self._keyspace, self.leases, command.txn))
+                reply = Reply()  # a long answer is made in place, because a copy could not pause
+                run_txn(self._keyspace, self.leases, command.txn, reply.txn)
+                return reply
             case "delete_range":
-                return Reply(delete_range=run_delete(self._keyspace, self.leases, command.delete_range))
+                reply = Reply()
+                run_delete(self._keyspace, self.leases, command.delete_range, reply.delete_range)
+                return reply
             case "compact":
                 return self._compact(command.compact)
             case "lease_grant":
@@ -310,8 +328,9 @@ class Store:
         lease = self.leases.get(id)
         if lease is None:
             raise errors.lease_not_found()
-        for key in lease.keys:
+        for key in in_steps(in_order(lease.unsorted_keys)):
             self._keyspace.delete(key)
+        let_others_run()  # many leases may expire in one entry
         self.leases.revoke(id)
         return Reply(lease_revoke=e.LeaseRevokeResponse(header=self._header()))
 
@@ -416,7 +435,7 @@ class Store:
         """Read the applied state. Raises StatusError for an empty key, an invalid sort option, or a future or compacted
         revision."""
         txn.check_range(request)
-        return run_range(self._keyspace, request)
+        return run_range(self._keyspace, request, self._keyspace.revision)
 
     def scan(self, request: e.RangeRequest) -> Scan | None:
         """Return a :class:`Scan`, which reads the range in steps, or None if the range is short. Close the scan at the
@@ -443,7 +462,13 @@ class Store:
     # -- snapshots
 
     def snapshot(self) -> Iterator[bytes]:
-        """Cut a snapshot now. The chunks are made lazily, while writes and compaction go on (see ``snapshot``)."""
+        """Cut a snapshot now. The chunks are made lazily, while writes and compaction go on (see ``snapshot``).
+
+        Raises:
+            StoppedError: the replica has stopped within an entry. A running replica waits for the entry's end.
+        """
+        if self.is_mid_entry:
+            raise StoppedError(f"no snapshot can be cut, because entry {self._applied_index + 1} is not fully applied")
         header = StateHeader(
             cluster_id=self.cluster_id,
             applied_index=self._applied_index,
@@ -490,6 +515,7 @@ class Store:
         if self.cluster_id and theirs and theirs != self.cluster_id:
             raise CorruptStateError(f"snapshot: of cluster {theirs:x}, this is {self.cluster_id:x}")
         self.cluster_id = self.cluster_id or theirs
+        self.is_mid_entry = False
         self._applied_index = loaded.header.applied_index
         self._term = loaded.header.term
         self._drop_pending()

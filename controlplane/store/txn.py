@@ -3,6 +3,7 @@
 A transaction first evaluates every compare, including those of nested transactions, on the state before it. Then it
 checks everything that can fail in the chosen branches. Only then does it write. So a refused transaction has no effect,
 and a read inside a transaction sees the writes before it. The caller commits the keyspace.
+Long work within a write calls ``let_others_run``, and readers then ignore the open revision.
 
 A long read would block everything else on the event loop. So it is made in steps (:class:`Scan`, :func:`read_txn`),
 each of which looks at a limited number of keys or events. All steps show the keyspace as it was at the first step,
@@ -23,6 +24,7 @@ from typing import Any, Final
 
 from sortedcontainers import SortedDict, SortedList
 
+from controlplane.base.cooperative import in_steps, let_others_run, steps_of
 from controlplane.base.limits import LEASE_TTL_S_MAX, TXN_OPS_MAX
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store import errors
@@ -91,21 +93,30 @@ def run_plain_put(keyspace: Keyspace, leases: Leases, key: bytes, value: bytes) 
     return put_reply(keyspace.revision + 1)
 
 
-def run_delete(keyspace: Keyspace, leases: Leases, request: e.DeleteRangeRequest) -> e.DeleteRangeResponse:
-    response = e.DeleteRangeResponse()
+def run_delete(
+    keyspace: Keyspace, leases: Leases, request: e.DeleteRangeRequest, response: e.DeleteRangeResponse
+) -> None:
+    """Apply a delete, and fill in the empty ``response``."""
     if request.range_end:
-        deleted = keyspace.delete_all(key_range(request.key, request.range_end))
+        while keys := keyspace.keys(key_range(request.key, request.range_end), _STEP):
+            _delete(keyspace, leases, keys, request.prev_kv, response)
+            let_others_run()
     else:
-        before = keyspace.delete(request.key)
-        deleted = [] if before is None else [(request.key, before)]
-    for key, before in deleted:
-        if before.lease:
-            leases.move(key, before.lease, 0)
-        if request.prev_kv:
-            response.prev_kvs.add().ParseFromString(kv_bytes(before.frame))
-    response.deleted = len(deleted)
+        _delete(keyspace, leases, [request.key], request.prev_kv, response)
     response.header.revision = _revision(keyspace)
-    return response
+
+
+def _delete(
+    keyspace: Keyspace, leases: Leases, keys: list[bytes], prev_kv: bool, response: e.DeleteRangeResponse
+) -> None:
+    count = keyspace.key_count
+    for key in in_steps(keys):
+        before = keyspace.delete(key)
+        if before is not None and before.lease:
+            leases.move(key, before.lease, 0)
+        if before is not None and prev_kv:
+            response.prev_kvs.add().ParseFromString(kv_bytes(before.frame))
+    response.deleted += count - keyspace.key_count
 
 
 def _check_put(keyspace: Keyspace, leases: Leases, request: e.PutRequest) -> None:
@@ -141,14 +152,12 @@ def _revision(keyspace: Keyspace) -> int:
     return keyspace.revision + 1 if keyspace.changed else keyspace.revision
 
 
-def run_txn(keyspace: Keyspace, leases: Leases, request: e.TxnRequest) -> e.TxnResponse:
-    """Apply a transaction. Raises StatusError before anything is written."""
+def run_txn(keyspace: Keyspace, leases: Leases, request: e.TxnRequest, response: e.TxnResponse) -> None:
+    """Apply a transaction, and fill in the empty ``response``. Raises StatusError before anything is written."""
     branch = _Branch(keyspace, request)
     _check(keyspace, leases, branch)
-    response = e.TxnResponse()
     _execute(keyspace, leases, branch, response)
     response.header.revision = _revision(keyspace)
-    return response
 
 
 class _Branch:
@@ -186,22 +195,25 @@ def _execute(keyspace: Keyspace, leases: Leases, branch: _Branch, response: e.Tx
         answer = answers.add()
         match kind:
             case "request_range":
-                answer.response_range.CopyFrom(run_range(keyspace, op))
+                run_range(keyspace, op, response=answer.response_range)
+                let_others_run()
             case "request_put":
                 before = _put(keyspace, leases, op)
                 if before is not None and op.prev_kv:
                     answer.response_put.prev_kv.ParseFromString(kv_bytes(before.frame))
                 answer.response_put.header.revision = keyspace.revision + 1
             case "request_delete_range":
-                answer.response_delete_range.CopyFrom(run_delete(keyspace, leases, op))
+                run_delete(keyspace, leases, op, answer.response_delete_range)
             case "request_txn":
                 _execute(keyspace, leases, op, answer.response_txn)
+                let_others_run()
 
 
 def _holds(keyspace: Keyspace, compare: e.Compare) -> bool:
     """Whether a compare holds. A compare on a range must hold for every key in it. If the range is empty, the compare
     sees zeros, and a compare of values fails."""
     if compare.range_end:
+        let_others_run()
         return compare_holds(compare, keyspace.scan(key_range(compare.key, compare.range_end)))
     version = keyspace.get(compare.key)
     return compare_holds(compare, [] if version is None else [version])
@@ -211,7 +223,7 @@ def compare_holds(compare: e.Compare, found: list[Version]) -> bool:
     """Evaluate the compare against the keys that were read."""
     if not found:
         return compare.target != _VALUE and _matches(compare, _MISSING)
-    return all(_matches(compare, version) for version in found)
+    return all(_matches(compare, version) for version in in_steps(found))
 
 
 def _matches(compare: e.Compare, version: Version) -> bool:
@@ -241,9 +253,11 @@ def _order(left: int, right: int) -> int:
 # -- ranges
 
 
-def run_range(keyspace: Keyspace, request: e.RangeRequest, now: int = 0) -> e.RangeResponse:
+def run_range(
+    keyspace: Keyspace, request: e.RangeRequest, now: int = 0, response: e.RangeResponse | None = None
+) -> e.RangeResponse:
     """Read a range. The response header has the current revision, or that of the open transaction if it has written
-    something. ``now`` is the revision to use as the current one, if it is not 0.
+    something. ``now`` is the revision to use as the current one, if it is not 0. An empty ``response`` is filled in.
 
     Raises:
         StatusError: OutOfRange, for a future or compacted revision.
@@ -266,7 +280,11 @@ def run_range(keyspace: Keyspace, request: e.RangeRequest, now: int = 0) -> e.Ra
         if 0 < request.limit < len(found):
             del found[request.limit :]
             more = True
-    return _response(found, request.keys_only, more, count, current)
+    if response is None:
+        response = e.RangeResponse()
+    kvs = [range_kvs([version.frame for version in step], keys_only=request.keys_only) for step in steps_of(found)]
+    response.MergeFromString(b"".join((range_header(current), *kvs, range_totals(count, more=more))))
+    return response
 
 
 def check_revision(keyspace: Keyspace, revision: int, now: int = 0) -> None:
@@ -335,7 +353,8 @@ def sort(found: list[Version], request: e.RangeRequest) -> list[Version]:
     requested."""
     key, descend = sort_key(request), is_descending(request)
     if key is not None:
-        return sorted(found, key=key, reverse=descend)
+        values = [key(version) for version in in_steps(found)]
+        return [found[at] for at in sorted(range(len(found)), key=values.__getitem__, reverse=descend)]
     return found[::-1] if descend else found
 
 
@@ -346,11 +365,6 @@ def sort_key(request: e.RangeRequest) -> Callable[[Version], Any] | None:
 
 def is_descending(request: e.RangeRequest) -> bool:
     return request.sort_order == _DESCEND
-
-
-def _response(found: list[Version], keys_only: bool, more: bool, count: int, revision: int) -> e.RangeResponse:
-    kvs = range_kvs([version.frame for version in found], keys_only=keys_only)
-    return e.RangeResponse.FromString(b"".join((range_header(revision), kvs, range_totals(count, more=more))))
 
 
 def keys_read(keyspace: Keyspace, request: e.TxnRequest) -> int:
@@ -379,7 +393,7 @@ def is_large_range(keyspace: Keyspace, request: e.RangeRequest, now: int = 0) ->
     if not request.range_end:
         return False
     keys = key_range(request.key, request.range_end)
-    if revision_read(request, now or keyspace.revision) == keyspace.revision:
+    if revision_read(request, now or keyspace.revision) == keyspace.revision and not keyspace.changed:
         short = 0 < request.limit < _KEYS_MIN and (in_key_order(request) or keys_needed(request) > 0)
         if request.count_only or short:
             return False
@@ -404,7 +418,8 @@ class Scan:
         self._request = request
         self._keys = key_range(request.key, request.range_end)
         self._newest = keyspace.revision
-        self._count_newest = keyspace.count(self._keys)
+        #: None if a write is half applied, because the keyspace's count includes its changes.
+        self._count_newest = None if keyspace.changed else keyspace.count(self._keys)
         #: The revision in the answer's header.
         self.revision = now or self._newest
         self._at = revision_read(request, self.revision)
@@ -474,7 +489,7 @@ class Scan:
         noted = keyspace.take_count(keys, self._at)
         if noted is not None:
             return noted
-        if self._newest - self._at > keyspace.count_retained(keys):
+        if self._count_newest is None or self._newest - self._at > keyspace.count_retained(keys):
             count = 0
             for versions in keyspace.chunks_at(keys, self._at):
                 count += len(versions)
@@ -551,8 +566,7 @@ def _read_txn(
                 yield
             scan.close()
         else:
-            found = run_range(keyspace, op.request_range, now)
-            answer.response_range.CopyFrom(found)
+            found = run_range(keyspace, op.request_range, now, answer.response_range)
             if pace.is_over(len(found.kvs)):
                 yield
 
@@ -634,7 +648,7 @@ def check_txn(request: e.TxnRequest) -> None:
 
 def check_count(request: e.TxnRequest) -> None:
     """Check that a transaction has few enough operations to be examined. Nested transactions may contain far more
-    operations than one level (in etcd, as many as fit in a request), and apply runs all of them in one step.
+    operations than one level (in etcd, as many as fit in a request), and the proposer checks them in one step.
 
     Raises:
         StatusError: too many operations.

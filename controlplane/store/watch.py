@@ -17,7 +17,7 @@ from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store import wire
 from controlplane.store.errors import CompactedError
-from controlplane.store.keyspace import KeyEvent, KeyRange, Keyspace, key_range, prefix_end
+from controlplane.store.keyspace import LARGE_EVENTS, KeyEvent, KeyRange, Keyspace, key_range, prefix_end
 
 _NOPUT = e.WatchCreateRequest.FilterType.NOPUT
 _NODELETE = e.WatchCreateRequest.FilterType.NODELETE
@@ -231,9 +231,12 @@ class Watchers:
             if not self._prefix_lengths[length]:
                 del self._prefix_lengths[length]
 
-    def notice(self, revision: int, events: Iterable[KeyEvent]) -> None:
+    def notice(self, revision: int, events: Sequence[KeyEvent]) -> None:
         """Mark the watchers that the events concern. :meth:`flush` wakes them after the whole log entry."""
         if not self._all:
+            return
+        if len(events) > LARGE_EVENTS:  # each watcher searches the revision for its own keys, in its turn
+            self._to_wake += [watcher for watcher in self._all if watcher.notice(revision)]
             return
         for event in events:
             key = event.key
