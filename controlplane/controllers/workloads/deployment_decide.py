@@ -5,6 +5,8 @@ wait or clean up. ``rollout_decide`` computes the size of each ReplicaSet, and `
 
 A rollback needs no special code: when a user restores an old template, the ReplicaSet with that template becomes the
 new one again and gets the next revision.
+
+Unlike in Kubernetes, a new size that comes together with a new template starts no pods of the replaced templates.
 """
 
 from __future__ import annotations
@@ -178,15 +180,17 @@ def decide(deployment: Deployment, sets: Sequence[ReplicaSet], *, old_pods_exist
         revision = max(highest_old, 1)
     if deployment.metadata.HasField("deletionTimestamp"):
         return DeploymentStep(new, old, revision)
-    plan = _Plan(deployment, bounds, revision)
-    if _is_scaling(bounds, new, old):
+    has_begun = new is not None and new.spec.replicas > 0 and revision_of(new) == revision
+    plan = _Plan(deployment, bounds, revision, may_grow_old=has_begun or deployment.spec.paused)
+    recreates = deployment.spec.strategy.type == "Recreate"
+    if _is_scaling(bounds, new, old) and (plan.may_grow_old or not recreates):
         plan.scale(new, old)
     elif deployment.spec.paused:
         if sum(rs.spec.replicas > 0 for rs in sets) <= 1 or (new is not None and _is_saturated(new, bounds)):
             plan.scale(new, old)
         if not plan.intents:
             plan.update_settings(new)
-    elif deployment.spec.strategy.type == "Recreate":
+    elif recreates:
         plan.recreate(new, old, old_pods_exist)
     else:
         plan.roll(new, old)
@@ -197,12 +201,14 @@ def decide(deployment: Deployment, sets: Sequence[ReplicaSet], *, old_pods_exist
 
 
 class _Plan:
-    """The intents of one decision, while they are being collected."""
+    """The intents of one decision, while they are being collected. Old ReplicaSets may grow only while the Deployment
+    is paused, or after the rollout of its template has begun."""
 
-    def __init__(self, deployment: Deployment, bounds: Bounds, revision: int) -> None:
+    def __init__(self, deployment: Deployment, bounds: Bounds, revision: int, *, may_grow_old: bool) -> None:
         self.deployment = deployment
         self.bounds = bounds
         self.revision = revision
+        self.may_grow_old = may_grow_old
         self.intents: list[Intent] = []
 
     def roll(self, new: ReplicaSet | None, old: Sequence[ReplicaSet]) -> None:
@@ -265,7 +271,9 @@ class _Plan:
         active.sort(key=_age_order, reverse=total > sum(rs.spec.replicas for rs in active))
         sizes = [rs.spec.replicas for rs in active]
         ceilings = [_number(rs, MAX_REPLICAS) for rs in active] if total == self.bounds.ceiling else []
-        for rs, wanted in zip(active, scale_in_proportion(sizes, total, ceilings), strict=True):
+        resized = zip(active, scale_in_proportion(sizes, total, ceilings), strict=True)
+        # The new set comes last, because its write may begin the rollout.
+        for rs, wanted in sorted(resized, key=lambda one: one[0] is new):
             self._resize_any(rs, wanted, new)
 
     def clean_up(self, old: Sequence[ReplicaSet]) -> None:
@@ -285,7 +293,7 @@ class _Plan:
         if rs is new:
             self._resize_new(rs, replicas)
         else:
-            self._resize(rs, replicas)
+            self._resize(rs, replicas if self.may_grow_old else min(replicas, rs.spec.replicas))
 
     def _resize_new(self, rs: ReplicaSet, replicas: int) -> None:
         inherited = _inherited(self.deployment)

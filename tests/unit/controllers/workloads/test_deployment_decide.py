@@ -108,6 +108,31 @@ def test_scaling_that_has_reached_only_one_set_keeps_the_mix(
     assert sizes(decide(owner, [old, new])) == rest
 
 
+@pytest.mark.parametrize("strategy", ["RollingUpdate", "Recreate"])
+@pytest.mark.parametrize("image", ["v1", "v2", "v4"], ids=["undo to an idle set", "undo to a running set", "new"])
+@pytest.mark.parametrize("running", [(0, 4), (2, 3)], ids=["at rest", "during a rollout"])
+@pytest.mark.parametrize("replicas", [2, 5, 20])
+def test_a_new_template_with_a_new_size_starts_no_old_pods(
+    strategy: str, image: str, running: tuple[int, int], replicas: int
+) -> None:
+    """Regression: the old ReplicaSet first grew to the new size. Only one write of each decision succeeds here."""
+    owner = deployment(replicas, image=image)
+    owner.spec.strategy.type = strategy
+    sets = [set_of(owner, f"v{n}", wanted=wanted, revision=n) for n, wanted in enumerate((0, *running), start=1)]
+    while intents := (step := decide(owner, sets)).intents:
+        intent, rs = intents[0], intents[0].replica_set
+        if isinstance(intent, UpdateReplicaSet):
+            assert rs is step.new or intent.replicas <= rs.spec.replicas
+            rs.spec.replicas = intent.replicas
+            rs.metadata.annotations.update(intent.annotations)
+        else:
+            sets.append(rs)
+        rs.status.replicas = rs.status.availableReplicas = rs.spec.replicas
+    assert {rs.spec.template.spec.containers[0].image: rs.spec.replicas for rs in sets if rs.spec.replicas} == {
+        image: replicas
+    }
+
+
 def test_recreate_waits_for_the_last_old_pod() -> None:
     owner = deployment(3, image="v2")
     owner.spec.strategy.type = "Recreate"
