@@ -1,7 +1,8 @@
-"""Decide the number of replicas of a HorizontalPodAutoscaler's target, as Kubernetes does. This module does no I/O.
+"""Decide the number of replicas of a HorizontalPodAutoscaler's target. This module does no I/O.
 
 Each metric proposes a number (``podautoscaler_metric_decide``), and the largest one is the recommendation. Recent
-recommendations, the allowed rate, and the minimum and maximum then limit it.
+recommendations, the allowed rate, and the minimum and maximum then limit it. The rules are those of Kubernetes, except
+that the target never grows while all metrics are below their targets, and never shrinks while one is above.
 """
 
 from __future__ import annotations
@@ -147,6 +148,7 @@ def decide(
     calculator, made = ReplicaCalculator(autoscaler, target, settings), ScaleDecision(None)
     best: Proposal | None = None
     failures: list[MetricError] = []
+    may_grow = False
     for metric, reading in zip(autoscaler.spec.metrics, readings, strict=True):
         try:
             proposal = calculator.propose(metric, reading)
@@ -156,6 +158,7 @@ def decide(
             made.warnings.append((failure.reason, str(failure)))
         else:
             made.metrics.append(proposal.status)
+            may_grow |= not proposal.is_below_target
             if best is None or not best.replicas or proposal.replicas > best.replicas:
                 best = proposal
     if best is None or (failures and best.replicas < target.replicas):
@@ -170,7 +173,7 @@ def decide(
         made.why = f"{best.metric} above target" if wanted > current else "All metrics below target"
     history.recommend(now_s, wanted)
     timers.expire(history, now_s)
-    steady, able = _stabilized(autoscaler.spec, current, wanted, history)
+    steady, able = _stabilized(autoscaler.spec, current, wanted, history, may_grow=may_grow)
     made.replicas, limited = _limited(autoscaler.spec, current, steady, history, now_s, timers.period_s)
     message = f"the HPA was able to successfully calculate a replica count from {best.metric}"
     made.conditions += [able, Condition("ScalingActive", True, "ValidMetricFound", message), limited]
@@ -178,14 +181,16 @@ def decide(
 
 
 def _stabilized(
-    spec: HorizontalPodAutoscalerSpec, current: int, wanted: int, history: ScaleHistory
+    spec: HorizontalPodAutoscalerSpec, current: int, wanted: int, history: ScaleHistory, *, may_grow: bool
 ) -> tuple[int, Condition]:
     """Move only as far as all recommendations of a window agree. Without a behavior, Kubernetes takes the highest
-    recommendation, even if the target has fewer replicas."""
+    recommendation, even if the target has fewer replicas. That is allowed only with ``may_grow``."""
     highest = max([wanted, *(one.replicas for one in history.higher)])
     lowest = min([wanted, *(one.replicas for one in history.lower)])
     has_behavior = spec.HasField("behavior")
     steady = min(max(current, lowest), highest) if has_behavior else highest
+    if not may_grow:
+        steady = min(steady, max(current, wanted))
     if steady == wanted:
         return steady, Condition("AbleToScale", True, "ReadyForNewScale", "recommended size matches current size")
     is_up = has_behavior and wanted >= current

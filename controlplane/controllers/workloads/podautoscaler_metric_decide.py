@@ -1,7 +1,8 @@
 """Compute the number of replicas that one metric of a HorizontalPodAutoscaler asks for. All functions are pure.
 
 For pods without measurements, the assumed usage is the one that makes the change smaller. So missing measurements never
-cause scaling in either direction.
+cause scaling in either direction. Unlike in Kubernetes, a metric below its target never asks for more replicas, and one
+above it never for fewer. Otherwise the surge of a rollout would add replicas, and missing pods would remove some.
 
 The arithmetic is that of Kubernetes, because another rounding can give another number of pods: values are whole
 thousandths, utilization is a whole percentage, and ratios are floats. The messages are Kubernetes' too.
@@ -72,6 +73,7 @@ class Proposal(NamedTuple):
     replicas: int
     metric: str
     status: MetricStatus
+    is_below_target: bool
 
 
 class MetricError(Exception):
@@ -130,7 +132,10 @@ class ReplicaCalculator:
         except _UnusableError as error:
             summary = f"failed to get {about} metric value: {_context(metric)}{error}"
             raise MetricError(f"FailedGet{metric.type}Metric", str(error), summary) from error
-        return Proposal(min(replicas, _INT32_MAX), description, status)
+        excess, current = _excess(metric, status), self._target.replicas
+        if current and excess * (replicas - current) < 0:  # a target without replicas starts at any demand
+            replicas = current
+        return Proposal(min(replicas, _INT32_MAX), description, status, excess < 0)
 
     # -- the types of metrics: each fills in the status, and returns the replicas and its description ------------------
 
@@ -276,6 +281,18 @@ class ReplicaCalculator:
 
     def _is_tolerated(self, ratio: float) -> bool:
         return 1 - self._below <= ratio <= 1 + self._above
+
+
+def _excess(metric: MetricSpec, status: MetricStatus) -> int:
+    """Return how far the value in a metric's status is above its target. The result is negative if it is below."""
+    source = metric.type[0].lower() + metric.type[1:]
+    shown: MetricValueStatus = getattr(status, source).current
+    target: MetricTarget = getattr(metric, source).target
+    if shown.HasField("averageUtilization"):
+        return shown.averageUtilization - target.averageUtilization
+    if shown.HasField("value"):
+        return to_milli(shown.value.string) - to_milli(target.value.string)
+    return to_milli(shown.averageValue.string) - to_milli(target.averageValue.string)
 
 
 def _request(pod: Pod, container: str, resource: str) -> int:

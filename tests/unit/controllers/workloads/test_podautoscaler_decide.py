@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
 
 import pytest
@@ -257,9 +258,39 @@ def test_an_average_value_is_divided_among_the_pods_that_exist() -> None:
     assert made.why == "external metric queue(nil) above target"
 
 
-def test_without_a_behavior_it_keeps_growing_to_the_highest_recent_recommendation() -> None:
-    made = decided(by_queue(), 4, [], {}, ScaleHistory(Recommendation(NOW - 15, 20)), NOW, queue=10)
-    assert (made.replicas, condition(made, "AbleToScale")) == (8, (True, "ScaleDownStabilized"))
+@pytest.mark.parametrize(("queue", "replicas"), [(50, 8), (10, 4)], ids=["above the target", "below the target"])
+def test_without_a_behavior_a_busy_target_grows_to_the_highest_recent_recommendation(queue: int, replicas: int) -> None:
+    made = decided(by_queue(), 4, [], {}, ScaleHistory(Recommendation(NOW - 15, 20)), NOW, queue=queue)
+    assert (made.replicas, condition(made, "AbleToScale")) == (replicas, (True, "ScaleDownStabilized"))
+
+
+@pytest.mark.parametrize("kind", ["Resource", "ContainerResource", "Pods", "Object", "External"])
+@pytest.mark.parametrize("is_average", [True, False])
+def test_surplus_or_missing_pods_never_turn_the_direction_of_scaling(kind: str, is_average: bool) -> None:
+    """Regression: idle pods at 58 % with a target of 80 % grew from 2 to 8 replicas in one rollout."""
+    scaler = HorizontalPodAutoscaler(spec={"minReplicas": 1, "maxReplicas": 99})
+    source = getattr(scaler.spec.metrics.add(type=kind), kind[0].lower() + kind[1:])
+    is_shared = kind in ("Object", "External")
+    if kind.endswith("Resource"):
+        source.name = "cpu"
+    if kind == "ContainerResource":
+        source.container = "main"
+    if is_average or kind == "Pods":
+        source.target.type, source.target.averageValue.string = "AverageValue", "80m"
+    elif is_shared:
+        source.target.type, source.target.value.string = "Value", "80m"
+    else:
+        source.target.type, source.target.averageUtilization = "Utilization", 80
+    settings, changes = AutoscalerSettings(), set()
+    for current, count, unmeasured, used in product((2, 6), (1, 3, 9), (0, 1), (20, 58, 76, 84, 100, 300)):
+        pods = [pod(f"p{number}") for number in range(count + unmeasured)]
+        values = {one.metadata.name: MetricSample(used, NOW, 15) for one in pods[:count]}
+        if is_shared:
+            values = {"": MetricSample(used * len(pods) if is_average else used)}
+        target, timers = TargetState(current, len(pods), pods, NOW), Timers.of(scaler.spec, settings, 15)
+        made = decide(scaler, target, [MetricReading(values)], settled(current), NOW, settings, timers)
+        changes.add((used > 80, (made.replicas > current) - (made.replicas < current)))
+    assert changes == {(False, -1), (False, 0), (True, 0), (True, 1)}
 
 
 def test_a_percentage_is_rounded_as_in_kubernetes() -> None:
