@@ -14,14 +14,15 @@ import asyncio
 import mmap
 import os
 import struct
-from collections.abc import Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextvars import ContextVar
+from functools import partial
 from types import coroutine
 from typing import Any, Final, TypeVar
 
 from controlplane.base.clock import Clock, SystemClock
 
-__all__ = ["EXIT_OUT_OF_MEMORY", "EXIT_STALLED", "MARK_BYTES", "QUARANTINE_S", "WorkMarks", "read_mark"]
+__all__ = ["EXIT_OUT_OF_MEMORY", "EXIT_STALLED", "MARK_BYTES", "QUARANTINE_S", "WorkMarks", "in_steps", "read_mark"]
 
 T = TypeVar("T")
 
@@ -101,38 +102,45 @@ class WorkMarks:
 
         def make(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
             name = _WORKING_ON.get()
-            return asyncio.Task(self._as_coroutine(name, work) if name else work, loop=loop, **options)
+            return asyncio.Task(self._marked(name, work) if name else work, loop=loop, **options)
 
         loop.set_task_factory(make)
 
-    async def _as_coroutine(self, name: str, work: Coroutine[Any, Any, T]) -> T:
-        """Wrap the generator in a coroutine, because tasks accept no generators from Python 3.12 on."""
-        return await self._marked(name, work)
+    async def _marked(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+        return await in_steps(_exit_without_memory(work), partial(self.set, name), self.clear)
 
-    @coroutine
-    def _marked(self, name: str, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Run ``work`` step by step, as ``await`` does."""
-        sent: Any = None
-        thrown: BaseException | None = None
-        while True:
-            self.set(name)
-            try:
-                waits_for = work.send(sent) if thrown is None else work.throw(thrown)
-            except StopIteration as done:
-                result: T = done.value
-                return result
-            except MemoryError:
-                os._exit(EXIT_OUT_OF_MEMORY)
-            finally:
-                self.clear()
-            sent = thrown = None
-            try:
-                sent = yield waits_for
-            except GeneratorExit:
-                work.close()
-                raise
-            except BaseException as error:  # noqa: BLE001 - passed on
-                thrown = error
+
+async def _exit_without_memory(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        return await work
+    except MemoryError:
+        os._exit(EXIT_OUT_OF_MEMORY)
+
+
+@coroutine
+def in_steps(
+    work: Coroutine[Any, Any, T], begin: Callable[[], None], end: Callable[[], None]
+) -> Generator[Any, Any, T]:
+    """Run ``work`` as ``await`` does. Call ``begin`` before each of its steps, and ``end`` after each."""
+    sent: Any = None
+    thrown: BaseException | None = None
+    while True:
+        begin()
+        try:
+            waits_for = work.send(sent) if thrown is None else work.throw(thrown)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            end()
+        sent = thrown = None
+        try:
+            sent = yield waits_for
+        except GeneratorExit:
+            work.close()
+            raise
+        except BaseException as error:  # noqa: BLE001 - passed on
+            thrown = error
 
 
 def read_mark(memory: mmap.mmap) -> str:

@@ -11,6 +11,6 @@
 * ``access``: service accounts, roles and certificates
 * ``cluster``: what concerns objects of all kinds, such as garbage collection and quotas
 
-Controllers share ``expectations`` (writes that the cache does not show yet), ``gathering`` (delayed reconciles),
-``indexes``, ``ownership`` and ``workload_objects``.
+Controllers share ``expectations`` (writes that the cache does not show yet), ``gathering`` and ``pacing`` (delayed
+reconciles), ``bulk_writes``, ``indexes``, ``ownership`` and ``workload_objects``.
 """

@@ -20,6 +20,8 @@ from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Cache, Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
+from controlplane.controllers.bulk_writes import BulkWrites
+from controlplane.controllers.pacing import Pacing
 from controlplane.kube.objects import queue_key
 
 __all__ = ["Controller", "Environment"]
@@ -40,6 +42,7 @@ class Environment:
     clock: Clock
     rand: Rand
     kinds: KindSource = field(default_factory=TypedKinds)
+    bulk: BulkWrites = field(default_factory=BulkWrites)
 
 
 class Controller:
@@ -60,6 +63,7 @@ class Controller:
 
     def __init__(self, env: Environment) -> None:
         self.env = env
+        self.pacing = Pacing(env.clock)
         self._sink: Callable[[str, float], None] | None = None
         #: Key → when it was enqueued and its delay, the newest last.
         self._recent: dict[str, tuple[float, float]] = {}
@@ -82,7 +86,7 @@ class Controller:
         """Request a reconcile of the key. Between terms, only the last requests are kept, because a new term reconciles
         all of ``keys()`` anyway."""
         if self._sink is not None:
-            self._sink(key, delay_s)
+            self._sink(key, max(delay_s, self.pacing.rest_s(key)))
             return
         self._recent.pop(key, None)
         self._recent[key] = self.env.clock.monotonic(), delay_s

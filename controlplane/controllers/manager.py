@@ -58,6 +58,7 @@ class ControllerManager:
         choice: which controllers run. None means all.
         marks: tells other processes which object is being reconciled, and knows which objects are quarantined.
         is_large: whether the cluster is so large that the first pass of a term must wait for a moment.
+        paces: whether objects with expensive reconciles rest between them (``pacing``).
     """
 
     def __init__(
@@ -74,7 +75,9 @@ class ControllerManager:
         marks: WorkMarks | None = None,
         choice: ControllerChoice | None = None,
         is_large: Callable[[], bool] = lambda: False,
+        paces: bool = False,
     ) -> None:
+        self._paces = paces
         self._is_large = is_large
         self._marks = marks or WorkMarks()
         self._caches = caches
@@ -170,9 +173,10 @@ class ControllerManager:
 
     async def _reconcile(self, controller: Controller, key: str) -> float | None:
         name = f"{controller.name}|{key}"
-        if (wait_s := self._marks.wait_s(name)) > 0:
+        if (wait_s := max(self._marks.wait_s(name), controller.pacing.rest_s(key))) > 0:
             return wait_s
-        again_s = await self._marks.run(name, controller.reconcile(key))
+        work = controller.reconcile(key)
+        again_s = await self._marks.run(name, controller.pacing.run(key, work) if self._paces else work)
         self._marks.went_well(name)
         return again_s
 

@@ -120,7 +120,7 @@ class Workers:
         self._clock = clock
         self.controllers = ControllerManager(
             client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice,
-            is_large=lambda: len(caches.of(Pod).list()) >= _LARGE_PODS,
+            is_large=lambda: len(caches.of(Pod).list()) >= _LARGE_PODS, paces=True,
         )  # fmt: skip
         #: The controllers and the scheduler, by the name of their Lease.
         self._parts: dict[str, ControllerManager | Scheduler] = {CONTROLLERS: self.controllers}

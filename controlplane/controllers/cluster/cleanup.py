@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 
@@ -81,7 +80,7 @@ class PodSweeper(Controller):
         log.info("event=pod_removed pod=%s node=%s reason=out-of-service", queue_key(pod), pod.spec.nodeName)
 
     async def _remove(self, pods: Sequence[Pod]) -> None:
-        await asyncio.gather(*(self.env.client.discard(Pod, pod.metadata, grace_period_s=0) for pod in pods))
+        await self.env.bulk.each(lambda pod: self.env.client.discard(Pod, pod.metadata, grace_period_s=0), pods)
 
 
 class EventSweeper(Controller):
@@ -99,7 +98,7 @@ class EventSweeper(Controller):
 
     async def reconcile(self, key: str) -> float | None:
         old = expired_events(self._events.list(), self.env.clock.wall_ms() // 1000)
-        await asyncio.gather(*(self._remove(e) for e in old[:_EVENTS_PER_SWEEP]))
+        await self.env.bulk.each(self._remove, old[:_EVENTS_PER_SWEEP])
         return 1.0 if len(old) > _EVENTS_PER_SWEEP else _EVENT_SWEEP_S
 
     async def _remove(self, event: Event) -> None:

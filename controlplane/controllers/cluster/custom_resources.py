@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from controlplane.api.rules.apiextensions import FINALIZER
@@ -52,9 +53,8 @@ class CustomResourceCleanup(Controller):
     async def _empty(self, row: KindInfo) -> bool:
         """Delete one page of the objects. Returns whether there were any."""
         page = await self.env.client.list(row.as_type, limit=_PAGE)
-        for obj in page.items:
-            if not obj.metadata.HasField("deletionTimestamp"):
-                await self.env.client.discard(row.as_type, obj.metadata)
+        staying = [obj.metadata for obj in page.items if not obj.metadata.HasField("deletionTimestamp")]
+        await self.env.bulk.each(partial(self.env.client.discard, row.as_type), staying)
         return bool(page.items)
 
 

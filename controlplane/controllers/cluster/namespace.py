@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from functools import partial
 
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
@@ -109,8 +110,8 @@ class NamespaceController(Controller):
             for obj in page.items:
                 content.objects[row.qualified] += 1
                 content.finalizers.update(obj.metadata.finalizers)
-                if not obj.metadata.HasField("deletionTimestamp"):
-                    await self.env.client.discard(row.as_type, obj.metadata)
+            staying = [obj.metadata for obj in page.items if not obj.metadata.HasField("deletionTimestamp")]
+            await self.env.bulk.each(partial(self.env.client.discard, row.as_type), staying)
             token = page.continue_token
             if not token:
                 return

@@ -112,6 +112,7 @@ class EndpointSliceController(Controller):
         if before != after and node is not None:
             for pod in self._pods.by_index(BY_NODE, node.metadata.name):
                 for key in self._services_of(pod):
+                    self.pacing.end_rest(key)
                     self.enqueue(key)
 
     def _slice_changed(self, old: EndpointSlice | None, new: EndpointSlice | None) -> None:

@@ -4,6 +4,9 @@ the decisions.
 The queue contains keys of Jobs, and keys of pods in the form ``pod|NAMESPACE/NAME``. The latter are pods that still
 have the tracking finalizer although their Job is gone. This controller must remove that finalizer, because nothing else
 does.
+
+A Job keeps its succeeded pods, so a reconcile that examined them all would get slower with each completion. Once they
+are counted, only the latest one matters, because it resets the back-off after failures.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from controlplane.controllers.workloads.job_count_decide import (
     to_count,
     uncounted,
 )
-from controlplane.controllers.workloads.job_decide import JobStep, decide, expires_in_s, is_finished, new_pod
+from controlplane.controllers.workloads.job_decide import JobStep, decide, ended_s, expires_in_s, is_finished, new_pod
 from controlplane.controllers.workloads.pod_control import PodControl, random_suffix
 from controlplane.controllers.workloads.replicaset_decide import is_active
 from controlplane.kube.encoding.presence import same
@@ -50,6 +53,19 @@ _STRAY: Final = "pod|"
 #: grows with the number of pods.
 _GATHER_S: Final = 0.02
 _GATHER_S_PER_POD: Final = 0.0002
+#: The index of pods by the uid of their Job, without those that are settled.
+_UNSETTLED: Final = "unsettled"
+
+
+def _is_settled(pod: Pod, job_uid: str) -> bool:
+    """Whether the pod has succeeded, is counted, and has the label by which its Job selects it."""
+    is_counted = pod.status.phase == "Succeeded" and FINALIZER not in pod.metadata.finalizers
+    return is_counted and pod.metadata.labels.get(CONTROLLER_UID) == job_uid
+
+
+def _job_of_unsettled(pod: Pod) -> Iterable[str]:
+    owner = controller_of(pod.metadata)
+    return (owner.uid,) if owner is not None and is_a(owner, Job) and not _is_settled(pod, owner.uid) else ()
 
 
 class JobController(Controller):
@@ -63,6 +79,9 @@ class JobController(Controller):
         self._nodes = env.caches.of(Node)
         self._control = PodControl(env)
         self._sizes: dict[str, int] = {}
+        #: The uid of a Job → its settled pod that has ended last.
+        self._last_settled: dict[str, Pod] = {}
+        self._pods.add_index(_UNSETTLED, _job_of_unsettled)
         self._jobs.cache.on_change(self._job_changed)
         self._pods.on_change(self._pod_changed)
 
@@ -99,9 +118,17 @@ class JobController(Controller):
             assert pod is not None
             key = f"{pod.metadata.namespace}/{owner.name}"
             self._control.note(key, pod.metadata.name, new)
+            self._note_settled(owner.uid, pod, is_owned=new is not None and controller_of(new.metadata) == owner)
             self.enqueue(key, _GATHER_S + _GATHER_S_PER_POD * self._sizes.get(key, 0))
         if new is not None and (stray := self._stray_key(new)):
             self.enqueue(stray)
+
+    def _note_settled(self, job_uid: str, pod: Pod, *, is_owned: bool) -> None:
+        last = self._last_settled.get(job_uid)
+        if is_owned and _is_settled(pod, job_uid):
+            self._last_settled[job_uid] = pod if last is None else max(last, pod, key=ended_s)
+        elif last is not None and last.metadata.uid == pod.metadata.uid:
+            del self._last_settled[job_uid]
 
     def _adopters(self, pod: Pod) -> list[str]:
         """Keys of the Jobs that can adopt this pod, which has no controller."""
@@ -141,9 +168,11 @@ class JobController(Controller):
         # Checked before the pods are listed, because more may arrive while some are counted.
         seen = self._control.expectations.wait_s(key) is None
         if is_finished(job):
-            await self._free_all(self._pods.by_index(BY_CONTROLLER, job.metadata.uid))
+            await self._free_all(self._pods.by_index(_UNSETTLED, job.metadata.uid))
             return await self._expire(job)
-        pods = await self._control.claim(job, self._pods, finalizer=FINALIZER)
+        pods = await self._control.claim(job, self._pods, finalizer=FINALIZER, index=_UNSETTLED)
+        if job.metadata.uid in self._last_settled:
+            pods.append(self._last_settled[job.metadata.uid])
         self._sizes[key] = len(pods)
         stored = JobStatus()
         stored.CopyFrom(job.status)
@@ -222,6 +251,9 @@ class JobController(Controller):
         named = {*job.status.uncountedTerminatedPods.succeeded, *job.status.uncountedTerminatedPods.failed}
         held = {pod.metadata.uid: pod for pod in pods if pod.metadata.uid in named}
         held |= {pod.metadata.uid: pod for pod in ended}
+        if named - held.keys():  # they may be settled already
+            owned = self._pods.by_index(BY_CONTROLLER, job.metadata.uid)
+            held = {pod.metadata.uid: pod for pod in owned if pod.metadata.uid in named} | held
         await self._free_all(list(held.values()))
         free = set(held)
         if named - free:

@@ -31,7 +31,7 @@ from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobCondition, JobStatus, SuccessPolicyRule
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["JobStep", "decide", "expires_in_s", "is_finished", "new_pod"]
+__all__ = ["JobStep", "decide", "ended_s", "expires_in_s", "is_finished", "new_pod"]
 
 _INDEX_VARIABLE: Final = "JOB_COMPLETION_INDEX"
 #: Maximum number of pods that one reconcile creates or deletes.
@@ -293,7 +293,7 @@ def _without_work(job: Job, over: IndexSet, order: Sequence[Pod]) -> list[Pod]:
 def _waits_s(failures: Mapping[int, Pod], now_s: int) -> dict[int, float]:
     """Index → seconds until the index may be retried. Indexes that may be retried now are left out."""
     waits = {
-        index: _pause_s(sum(failures_before(pod)) + 1, _ended_s(pod), now_s)
+        index: _pause_s(sum(failures_before(pod)) + 1, ended_s(pod), now_s)
         for index, pod in failures.items()
         if not pod.metadata.HasField("deletionTimestamp")
     }
@@ -303,12 +303,12 @@ def _waits_s(failures: Mapping[int, Pod], now_s: int) -> dict[int, float]:
 def _backoff_s(pods: Sequence[Pod], now_s: int) -> float:
     """Seconds until another pod may be created, from the number of failures since the last success. Pods that were
     deleted or lost with their node are replaced at once."""
-    last_success_s = max((_ended_s(p) for p in pods if p.status.phase == "Succeeded"), default=0)
+    last_success_s = max((ended_s(p) for p in pods if p.status.phase == "Succeeded"), default=0)
     failures = [
-        ended_s
+        at_s
         for pod in pods
         if pod.status.phase == "Failed" and not pod.metadata.HasField("deletionTimestamp")
-        if (ended_s := _ended_s(pod)) >= last_success_s
+        if (at_s := ended_s(pod)) >= last_success_s
     ]
     return _pause_s(len(failures), max(failures), now_s) if failures else 0.0
 
@@ -320,7 +320,8 @@ def _pause_s(failures: int, last_s: int, now_s: int) -> float:
     return min(delay_s, last_s + delay_s - now_s)  # the clock of the node may be ahead
 
 
-def _ended_s(pod: Pod) -> int:
+def ended_s(pod: Pod) -> int:
+    """When a finished pod has ended, in seconds since 1970."""
     containers = max((c.state.terminated.finishedAt.seconds for c in pod.status.containerStatuses), default=0)
     return containers or pod.metadata.creationTimestamp.seconds
 

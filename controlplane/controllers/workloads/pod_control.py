@@ -7,14 +7,14 @@ expectation then stays until the pod appears or the expectation times out, so th
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.caches import Cache
+from controlplane.client.informer import version_of
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.controllers.base import Environment
 from controlplane.controllers.expectations import Expectations
@@ -33,26 +33,11 @@ log = logging.getLogger("quarterdeck.controllers")
 
 #: Characters for generated names, as in Kubernetes: no vowels, and no characters that look alike.
 _ALPHABET = "bcdfghjklmnpqrstvwxz2456789"
-#: Number of writes for one owner that may be in flight. The writes of other owners wait behind them in the replica.
-_IN_FLIGHT_MAX = 32
-
-T = TypeVar("T")
 
 
 def random_suffix(token: bytes) -> str:
     """A name suffix with one character for each byte of ``token``."""
     return "".join(_ALPHABET[b % len(_ALPHABET)] for b in token)
-
-
-def _limited(write: Callable[[Pod], Awaitable[T]], pods: Iterable[Pod]) -> list[Awaitable[T]]:
-    """An awaitable for the write of each pod. Only a limited number of them run at the same time."""
-    slots = asyncio.Semaphore(_IN_FLIGHT_MAX)
-
-    async def one(pod: Pod) -> T:
-        async with slots:
-            return await write(pod)
-
-    return [one(pod) for pod in pods]
 
 
 async def may_adopt(env: Environment, owner: Any) -> bool:
@@ -69,7 +54,7 @@ class PodControl:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self.expectations = Expectations(env.clock)
+        self.expectations = Expectations(env.clock, shown_revision=lambda: env.caches.of(Pod).resource_version)
 
     def note(self, key: str, name: str, now: Pod | None) -> None:
         """Update the expectations after the cache changed. ``now`` is the current pod of that name, or None if it is
@@ -102,6 +87,7 @@ class PodControl:
         finalizer: str = "",
         *,
         adopts_finished: bool = False,
+        index: str = BY_CONTROLLER,
     ) -> list[Pod]:
         """Adopt orphans that the owner's selector matches, and release pods that it no longer matches.
 
@@ -111,12 +97,13 @@ class PodControl:
             may_be: whether the owner could have created a pod.
             finalizer: the finalizer that pods have while the owner controls them, or an empty string.
             adopts_finished: whether to adopt pods that have succeeded or failed.
+            index: the index of ``cache`` that has the owner's pods under its uid.
 
         Returns:
             The pods that ``owner`` controls now.
         """
         meta = owner.metadata
-        pods = [*cache.by_index(BY_CONTROLLER, meta.uid), *cache.by_index(ORPHANS, meta.namespace)]
+        pods = [*cache.by_index(index, meta.uid), *cache.by_index(ORPHANS, meta.namespace)]
         claim = await run_cooperatively(claim_pods(owner, pods, adopts_finished=adopts_finished), self._env.clock)
         owned = [*claim.owned, *await self._adopt(owner, [pod for pod in claim.adopt if may_be(pod)], finalizer)]
         for pod in claim.release:
@@ -155,45 +142,46 @@ class PodControl:
         """Create pods in batches of growing size. Stops at the first batch with an error, and returns that error."""
         begun = 0
         for size in slow_start_batches(len(pods)):
-            batch = pods[begun : begun + size]
+            try:
+                await self._env.bulk.each(partial(self._create_one, key, owner), pods[begun : begun + size])
+            except FencedError:
+                raise
+            except ApiError as error:
+                if not any(cause.reason == "NamespaceTerminating" for cause in error.causes):
+                    self._env.events.event(owner, "Warning", "FailedCreate", f"Error creating: {error}")
+                return error
             begun += size
-            for pod in batch:
-                self.expectations.expect_creation(key, pod.metadata.name)
-            failures = [f for f in await asyncio.gather(*_limited(partial(self._create_one, key, owner), batch)) if f]
-            if failures:
-                if not any(cause.reason == "NamespaceTerminating" for cause in failures[0].causes):
-                    self._env.events.event(owner, "Warning", "FailedCreate", f"Error creating: {failures[0]}")
-                return failures[0]
         return None
 
-    async def _create_one(self, key: str, owner: Any, pod: Pod) -> ApiError | None:
+    async def _create_one(self, key: str, owner: Any, pod: Pod) -> None:
         name = pod.metadata.name
+        self.expectations.expect_creation(key, name)
         try:
-            await self._env.client.create(pod)
-        except FencedError:
-            raise
+            self.expectations.stored(key, version_of(await self._env.client.create(pod)))
         except ApiError as error:
             if not error.unknown_outcome:
                 self.expectations.creation_observed(key, name)
-            return error
+            raise
         finally:
             self.expectations.restart_timeout(key, name)
         self._env.events.event(owner, "Normal", "SuccessfulCreate", f"Created pod: {name}")
-        return None
 
     async def delete(self, key: str, owner: Any, pods: Sequence[Pod]) -> None:
-        """Delete pods. If some deletions fail, raise the first error after all were tried."""
-        for pod in pods:
-            self.expectations.expect_deletion(key, pod.metadata.name)
-        outcomes = await asyncio.gather(*_limited(partial(self._delete_one, key, owner), pods), return_exceptions=True)
-        for outcome in outcomes:
-            if isinstance(outcome, BaseException):
-                raise outcome
-
-    async def _delete_one(self, key: str, owner: Any, pod: Pod) -> None:
-        name = pod.metadata.name
+        """Delete pods. If some deletions fail, raise the first error after the others have ended."""
+        unsent = {pod.metadata.name for pod in pods}
+        for name in unsent:
+            self.expectations.expect_deletion(key, name)
         try:
-            await self._env.client.delete(Pod, name, namespace=pod.metadata.namespace, uid=pod.metadata.uid)
+            await self._env.bulk.each(partial(self._delete_one, key, owner, unsent), pods)
+        finally:
+            for name in unsent:
+                self.expectations.deletion_observed(key, name)
+
+    async def _delete_one(self, key: str, owner: Any, unsent: set[str], pod: Pod) -> None:
+        name = pod.metadata.name
+        unsent.discard(name)
+        try:
+            deleted = await self._env.client.delete(Pod, name, namespace=pod.metadata.namespace, uid=pod.metadata.uid)
         except (NotFoundError, ConflictError):
             self.expectations.deletion_observed(key, name)  # already gone, or another pod has the name
         except ApiError as error:
@@ -203,6 +191,7 @@ class PodControl:
                 self._env.events.event(owner, "Warning", "FailedDelete", f"Error deleting: {error}")
             raise
         else:
+            self.expectations.stored(key, version_of(deleted))
             self._env.events.event(owner, "Normal", "SuccessfulDelete", f"Deleted pod: {name}")
         finally:
             self.expectations.restart_timeout(key, name)
