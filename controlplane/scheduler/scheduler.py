@@ -57,6 +57,10 @@ DEFAULT_SCHEDULER = "default-scheduler"
 #: Maximum number of pods in a plan and in a bind request. A plan must not block the event loop, and a bind
 #: request must fit one log entry.
 BATCH_MAX = 100
+#: Each bound pod causes further writes. So a bind request that takes longer than this halves the next batches, down to
+#: the minimum, and a quicker one adds the minimum to them.
+_SLOW_BIND_S = 1.0
+_BATCH_MIN = 10
 #: Maximum number of concurrent bind requests. Larger batches are faster than more concurrent requests.
 _BINDS_IN_FLIGHT_MAX = 4
 #: Maximum interval between checks of the queue.
@@ -112,6 +116,7 @@ class Scheduler:
             name=name,
         )
         self._wake = asyncio.Event()
+        self._batch_size = BATCH_MAX
         self._gated: set[str] = set()
         metrics.PENDING.labels("gated").set(0)
         results = ("scheduled", "unschedulable", "error")
@@ -272,7 +277,7 @@ class Scheduler:
                 group.create_task(self._preemptor.run())
                 while True:
                     next_due_s = self._queue.flush()
-                    batch = self._queue.take(BATCH_MAX)
+                    batch = self._queue.take(self._batch_size)
                     if not batch:
                         self._wake.clear()
                         await wait_event(self._wake, self._clock, _IDLE_S if next_due_s is None else next_due_s)
@@ -375,6 +380,7 @@ class Scheduler:
         failpoints.hit("bind.before")
         bound: set[str] = set()
         unknown = False
+        sent_s = self._clock.monotonic()
         try:
             results = await self._client.bind(bindings)
             for placement, result in zip(placements, results, strict=True):
@@ -390,6 +396,7 @@ class Scheduler:
             unknown = error.unknown_outcome
             log.info("pods not bound pods=%d code=%s reason=%s", len(placements), error.code.name, error)
         finally:
+            self._adapt_batches(self._clock.monotonic() - sent_s)
             for placement in placements:
                 uid = placement.candidate.facts.uid
                 if uid not in bound and uid in self._queue:
@@ -400,6 +407,12 @@ class Scheduler:
                         self._retry_unschedulable("AssignedPodDelete")
                     self._queue.put_back_failed(uid)
                     self._observe("error", started)
+
+    def _adapt_batches(self, took_s: float) -> None:
+        if took_s > _SLOW_BIND_S:
+            self._batch_size = max(_BATCH_MIN, self._batch_size // 2)
+        else:
+            self._batch_size = min(BATCH_MAX, self._batch_size + _BATCH_MIN)
 
     def _bound(self, placement: Placement, queued: QueuedPod, started: float) -> None:
         pod = placement.candidate.pod
