@@ -7,7 +7,7 @@ itself: the current time is an argument.
 
 Every replica has a table, but only the leader gets reports. ``arm`` clears the table, so silence counts only from the
 moment when this process started to listen. While a replica is silent, the silence of its nodes is attributed to the
-replica, not to the nodes.
+replica, not to the nodes. The table also notices when reports and agents are late (``observed_delays``).
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.failure_timings import NODE_SUSPECT_S
+from controlplane.api.nodes.observed_delays import NEGLIGIBLE_S, ObservedDelays
+from controlplane.base.failure_timings import KUBELET_LEASE_S, NODE_DEAD_AFTER_S, NODE_HEARTBEAT_S, NODE_SUSPECT_S
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 
 __all__ = ["NodeContact", "SessionTable"]
@@ -24,10 +25,12 @@ __all__ = ["NodeContact", "SessionTable"]
 _RETURNS_S: Final = 60.0
 #: A replica reports at least twice in this time. In a large cluster, a report may take a quarter of the slack more.
 _REPORTS_S: Final = 1.0
-#: A report with this many new sessions shows that many agents connect.
-_CROWD: Final = 3
-#: The crowd is assumed to last for this time and the slack, and so until the next report.
-_CROWD_LASTS_S: Final = 1.0
+#: In a healthy cluster, an agent whose replica has failed has a new session after this time and two slacks.
+_MOVE_S: Final = 2.0
+#: If the leader is this much too late, it could not receive reports meanwhile.
+_STALL_S: Final = 0.5
+#: After a stall of this length, all that the leader knows is outdated.
+_LONG_STALL_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,16 +54,21 @@ class NodeContact:
     drained: bool = False
     #: Why the node cannot run pods, according to its agent; empty if it can.
     not_ready: str = ""
-    #: When the node's replica last reported that it was late. For a node without one, any replica counts.
+    #: When the leader or the node's replica was last late. For a node without a replica, any replica counts.
     source_late_s: float | None = None
     #: Whether the session was already silent for too long. ``last_seen_s`` hides that, as it is never before ``arm``.
     is_idle: bool = False
     #: The time by which agents extend the interval of their heartbeats in a large cluster.
     slack_s: float = 0.0
-    #: The start and the end of the last time in which many agents connected. Others may have waited behind them.
-    crowded_s: tuple[float, float] | None = None
+    #: The time that recent delays add to every limit.
+    patience_s: float = 0.0
     #: Whether the last session, in a large cluster, had been silent for too long before it was closed.
     fell_silent: bool = False
+
+    @property
+    def silent_since_s(self) -> float:
+        """The time from which the silence of the node counts."""
+        return self.known_since_s if self.last_seen_s is None else self.last_seen_s
 
 
 @dataclass(slots=True)
@@ -80,6 +88,7 @@ class _Node:
     known_since_s: float
     last_seen_s: float | None = None
     holder: str = ""  # the replica with the node's newest session
+    listed_s: float = 0.0  # when that replica last reported the session
     boot_id: str = ""  # the boot id of that session
     broken_since_s: float | None = None
     departed: bool = False
@@ -96,7 +105,10 @@ class SessionTable:
         self._replicas: dict[str, _Replica] = {}
         self._nodes: dict[str, _Node] = {}
         self._armed_s = 0.0
-        self._crowded_s: tuple[float, float] | None = None
+        self._delays = ObservedDelays()
+        self._patience_s = 0.0
+        #: When this process last noticed that it had stalled.
+        self._stalled_s: float | None = None
         #: When each replica last reported that it was late.
         self._late_s: dict[str, float] = {}
         #: The slack that this replica gives its own agents, and the largest one in the last reports.
@@ -108,12 +120,23 @@ class SessionTable:
         return max(self.own_slack_s, self._reported_slack_s)
 
     def arm(self, now_s: float) -> None:
-        """Clear the table and start to listen now. Needed when this replica becomes the leader, or did not run for a
-        while."""
+        """Clear the table and start to listen now. Needed when this replica becomes the leader."""
         self._replicas.clear()
         self._nodes.clear()
         self._late_s.clear()
+        self._stalled_s = None
         self._armed_s = now_s
+
+    def note_own_delay(self, delay_s: float, now_s: float) -> bool:
+        """Record by how much periodic work of this process is late. Return whether that is a stall."""
+        delay_s -= self.slack_s / 4
+        self._delays.process_was_late("", delay_s, now_s)
+        self._patience_s = self._delays.patience_s(now_s)
+        if delay_s > _LONG_STALL_S:
+            self.arm(now_s)
+        if delay_s > _STALL_S:
+            self._stalled_s = now_s
+        return delay_s > _STALL_S
 
     def expect(self, node: str, now_s: float) -> None:
         """Count the silence of an existing node from now on, unless the node is already known."""
@@ -135,20 +158,22 @@ class SessionTable:
             report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s, report
         )
         self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
-        if before is not None and len(sessions.keys() - before.sessions.keys()) >= _CROWD:
-            began_s, ended_s = self._crowded_s or (now_s, now_s)
-            self._crowded_s = began_s if now_s <= ended_s else now_s, now_s + _CROWD_LASTS_S + self.slack_s
+        if before is not None:
+            delay_s = now_s - before.heard_s - _REPORTS_S / 2 - self.slack_s / 4
+            self._delays.process_was_late(report.replica, delay_s, now_s)
         if report.is_late:
             self._late_s[report.replica] = now_s
+        interval_s = NODE_HEARTBEAT_S + self.slack_s
         for session in report.sessions:
-            self._note_open(session, report.replica, now_s)
+            self._note_open(session, report.replica, now_s, interval_s)
+        self._patience_s = self._delays.patience_s(now_s)
         # A restarted replica does not know its former sessions. Their end does not indicate a problem of the nodes.
         if before is not None and before.boot_id == report.replica_boot_id:
             for name in before.sessions:
                 if name not in sessions and not self._holders(name):
                     state = self._nodes[name]
                     idle_s = 0.0 if state.last_seen_s is None else before.heard_s - state.last_seen_s
-                    state.fell_silent = self.slack_s > 0 and idle_s >= NODE_SUSPECT_S + self.slack_s
+                    state.fell_silent = self.slack_s > 0 and idle_s >= NODE_SUSPECT_S + self.slack_s + self._patience_s
                     state.broken_since_s = now_s
         for departure in report.departures:
             self._note_departure(departure, now_s)
@@ -180,6 +205,9 @@ class SessionTable:
         if state is None:
             return None
         source = self._replicas.get(state.holder)
+        late_s = self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None)
+        if self._stalled_s is not None:
+            late_s = max(self._stalled_s, late_s or self._stalled_s)
         return NodeContact(
             known_since_s=max(state.known_since_s, self._armed_s),
             last_seen_s=state.last_seen_s,
@@ -191,15 +219,19 @@ class SessionTable:
             not_ready=state.not_ready,
             is_idle=state.is_idle,
             slack_s=self.slack_s,
-            crowded_s=self._crowded_s,
+            patience_s=self._patience_s,
             fell_silent=state.fell_silent,
-            source_late_s=self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None),
+            source_late_s=late_s,
         )
 
-    def _note_open(self, session: sessions_pb2.OpenSession, replica: str, now_s: float) -> None:
+    def _note_open(self, session: sessions_pb2.OpenSession, replica: str, now_s: float, interval_s: float) -> None:
         state = self._nodes.setdefault(session.node_name, _Node(now_s))
         seen_s = max(now_s - session.idle_ms / 1000, self._armed_s)
         if state.last_seen_s is None or seen_s >= state.last_seen_s:
+            if state.last_seen_s is None or state.holder != replica or state.broken_since_s is not None:
+                self._note_delay(session.node_name, state, now_s - self._expected_s(state), now_s)
+            elif seen_s > state.last_seen_s + interval_s and state.listed_s > state.last_seen_s + interval_s:
+                self._note_delay(session.node_name, state, state.listed_s - state.last_seen_s - interval_s, now_s)
             state.last_seen_s = seen_s
             state.is_idle = seen_s == self._armed_s and session.idle_ms / 1000 >= NODE_SUSPECT_S + self.slack_s
             state.holder = replica
@@ -210,8 +242,22 @@ class SessionTable:
             for name, other in self._replicas.items():
                 if name != replica:
                     other.sessions.pop(session.node_name, None)
+        if state.holder == replica:
+            state.listed_s = now_s
         state.broken_since_s = None
         state.departed = state.drained = state.fell_silent = False
+
+    def _expected_s(self, state: _Node) -> float:
+        """Return the time by which an agent has a new session in a healthy cluster."""
+        if state.broken_since_s is not None:
+            return state.broken_since_s + _MOVE_S + self.slack_s  # the agent has noticed the failure already
+        return max(state.known_since_s, state.listed_s) + _MOVE_S + 2 * self.slack_s
+
+    def _note_delay(self, node: str, state: _Node, delay_s: float, now_s: float) -> None:
+        """Record that an agent is heard again. If it has stopped or counted as dead, it was probably not just slow."""
+        usual_s = KUBELET_LEASE_S if state.last_seen_s is None else NODE_SUSPECT_S + NODE_DEAD_AFTER_S
+        if NEGLIGIBLE_S < delay_s <= usual_s + self.slack_s + self._patience_s and not state.departed:
+            self._delays.agent_was_late(node, delay_s, now_s)
 
     def _note_departure(self, departure: sessions_pb2.Departure, now_s: float) -> None:
         state = self._nodes.setdefault(departure.node_name, _Node(now_s))

@@ -154,7 +154,7 @@ class VolumeFailovers:
         newest = max([node, *term.inventory.nodes.list()], key=version_of)
         if not all(_is_armed(one, newest) for one in group):
             return "that node may have been stopped on purpose, or may not have paused the pod"
-        if not self._is_witnessed(node.metadata.name, failed_ms):
+        if not self._is_witnessed(node, failed_ms):
             return "the control plane was down when that node fell silent, so it may have been stopped on purpose"
         if term.catalog.histories is None:
             return "the backup location cannot be read"
@@ -164,12 +164,16 @@ class VolumeFailovers:
             return f"its last backup, of {moment_text(backups[0].time_ms)}, was overdue"
         return "" if term.inventory.agents() else "no other node is ready"
 
-    def _is_witnessed(self, node: str, failed_ms: int) -> bool:
+    def _is_witnessed(self, node: Node, failed_ms: int) -> bool:
         agents, clock = self._term.agents, self._term.env.clock
         is_large = heartbeat_interval_s(len(self._term.inventory.nodes.list())) > NODE_HEARTBEAT_S
         moving_s = CROWDED_MOVE_S if is_large else 0.0
-        before_s = clock.monotonic() - (clock.wall_ms() - failed_ms) / 1000 - _NOTICE_S - moving_s
-        return node in self._seen_alive or any(since_s <= before_s for since_s in agents.connected_since_s.values())
+        # A slow control plane finds a node silent later than that. The condition says when it began to wait.
+        heard_s = next(one.lastHeartbeatTime.seconds for one in node.status.conditions if one.type == "Ready")
+        ran_s = min(failed_ms / 1000 - _NOTICE_S - moving_s, (heard_s or failed_ms / 1000) - _NOTICE_S / 2)
+        before_s = clock.monotonic() - (clock.wall_ms() / 1000 - ran_s)
+        has_witness = any(since_s <= before_s for since_s in agents.connected_since_s.values())
+        return has_witness or node.metadata.name in self._seen_alive
 
     def witnesses(self) -> list[str]:
         """The nodes to ask whether the control plane ran, because a node has been silent for this whole term."""

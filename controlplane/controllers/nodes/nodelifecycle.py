@@ -4,6 +4,9 @@ dead nodes.
 ``nodelifecycle_decide`` makes the decisions from the session table of the leader. Writes go through the fenced client,
 so a deposed leader that does not know it yet cannot evict pods. Unlike other controllers, this one runs periodically,
 because missing heartbeats cause no event.
+
+A run only decides. The writes run in the background, and the node is judged again before each of them. Writes about
+nodes that are heard have a queue of their own, so a wrong mark is undone at once.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from controlplane.api.nodes.node_leases import NodeLeases
@@ -23,20 +27,22 @@ from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.nodes import nodelifecycle_metrics as metrics
+from controlplane.controllers.nodes.node_writes import Job, NodeWrites
 from controlplane.controllers.nodes.nodelifecycle_decide import (
     EvictPods,
     LifecycleConfig,
     LifecycleDecision,
     MarkNode,
     NodeHealth,
+    NodeVerdict,
     decide,
     has_agent,
-    is_heard,
     is_marked_alive,
     judge,
     marked,
     pods_to_evict,
     waits_for_its_node,
+    with_stored_goodbye,
 )
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, node_is_simulated
@@ -54,10 +60,8 @@ _ALL: Final = "nodes"
 _BEAT_S_MIN: Final = 0.25
 _BEAT_S_MAX: Final = 0.5
 _BEAT_S_PER_NODE: Final = 0.0003
-#: If a periodic run starts this much too late, the process was stalled and could not receive heartbeats.
-_LATE_S: Final = 0.5
-#: Maximum number of concurrent writes. Writes in flight at the same time share a log entry.
-_PARALLEL: Final = 32
+#: Maximum number of concurrent writes for the pods of one node.
+_PARALLEL: Final = 16
 #: Interval between searches for pods whose Node object does not exist. A pod is deleted only if two searches in
 #: a row find its node missing.
 _ORPHAN_SCAN_S: Final = 5.0
@@ -97,6 +101,8 @@ class NodeLifecycle(Controller):
         self._by_name: dict[str, Node] = {}
         self._nodes.on_change(self._node_changed)
         self._revision = 0  # the store's revision when the current term began
+        self._about_silent = NodeWrites()
+        self._about_heard = NodeWrites()
         self._forget_term()
 
     def keys(self) -> Iterable[str]:
@@ -104,6 +110,10 @@ class NodeLifecycle(Controller):
 
     def on_lead(self) -> None:
         self._forget_term()
+
+    def on_stop(self) -> None:
+        self._about_silent.cancel()
+        self._about_heard.cancel()
 
     def _forget_term(self) -> None:
         self._next_beat_s: float | None = None
@@ -152,13 +162,9 @@ class NodeLifecycle(Controller):
         now_s = self.env.clock.monotonic()
         nodes = self._nodes.list()
         beat_s = max(_BEAT_S_MIN, min(_BEAT_S_MAX, len(nodes) * _BEAT_S_PER_NODE), self._table.slack_s / 4)
-        late = self._next_beat_s is not None and now_s > self._next_beat_s + _LATE_S + self._table.slack_s / 4
-        self._next_beat_s = None
-        if late:
-            log.warning(
-                "event=stalled: this process was stalled, so missed heartbeats of all nodes are counted from now"
-            )
-            self._table.arm(now_s)
+        if self._next_beat_s is not None and self._table.note_own_delay(now_s - self._next_beat_s, now_s):
+            log.warning("event=stalled: this process was stalled, so all nodes get more time for their heartbeats")
+        self._next_beat_s = now_s + beat_s
         with_agent, renewals = self._divide(now_s)
         parts = decide(
             with_agent,
@@ -176,12 +182,8 @@ class NodeLifecycle(Controller):
         if decision.cut_off:
             self._cut_off_s = now_s
         self._note(decision, nodes)
-        await _all(self._mark, [i for i in decision.intents if isinstance(i, MarkNode)])
-        await self._evict([i for i in decision.intents if isinstance(i, EvictPods)], now_s)
-        await self._remove_orphans(now_s)
-        pause_s = min(beat_s, until_tick_s(self.env.clock, beat_s)) if beat_s == _BEAT_S_MIN else beat_s
-        self._next_beat_s = self.env.clock.monotonic() + pause_s
-        return pause_s
+        self._plan_writes(decision, now_s)
+        return min(beat_s, until_tick_s(self.env.clock, beat_s)) if beat_s == _BEAT_S_MIN else beat_s
 
     def _divide(self, now_s: float) -> tuple[list[Node], list[float]]:
         """The nodes with an agent, and the last renewals of the other nodes' Leases (see ``decide``). Simulated nodes
@@ -204,9 +206,38 @@ class NodeLifecycle(Controller):
 
     # -- writes ----------------------------------------------------------------------------------------------------
 
+    def _plan_writes(self, decision: LifecycleDecision, now_s: float) -> None:
+        marks = {one.node: one for one in decision.intents if isinstance(one, MarkNode)}
+        evictions = {one.node: one for one in decision.intents if isinstance(one, EvictPods)}
+        self._evicting &= evictions.keys()
+        due = {name: one for name, one in evictions.items() if self._may_evict(name, now_s)}
+        silent: dict[str, Job] = {name: partial(self._remove_orphans, name) for name in self._orphans_due(now_s)}
+        heard: dict[str, Job] = {}
+        for name in marks | due:
+            jobs = silent if name in due or marks[name].health in _SILENT else heard
+            jobs[name] = partial(self._write, marks.get(name), due.get(name))
+        for queue, jobs in ((self._about_heard, heard), (self._about_silent, silent)):
+            queue.plan({name: job for name, job in jobs.items() if not self._is_busy(name)})
+
+    def _is_busy(self, name: str) -> bool:
+        return self._about_heard.is_busy(name) or self._about_silent.is_busy(name)
+
+    def _verdict(self, name: str) -> NodeVerdict:
+        """Judge a node by the evidence of this moment."""
+        node = self._nodes.get(name)
+        contact = None if node is None else with_stored_goodbye(node, self._table.contact(name))
+        return judge(contact, self.env.clock.monotonic(), self._config)
+
+    async def _write(self, mark: MarkNode | None, eviction: EvictPods | None) -> None:
+        if mark is not None:
+            await self._mark(mark)
+        if eviction is not None:
+            await _all(partial(self._evict, reason=eviction.cause.name.lower()), self._pods_to_evict(eviction.node))
+
     async def _mark(self, intent: MarkNode) -> None:
         node = self._nodes.get(intent.node)
-        if node is None or (intent.health in _SILENT and self._is_heard(intent.node)):
+        verdict = self._verdict(intent.node)
+        if node is None or verdict.health is not intent.health:
             return
         wanted = marked(
             node,
@@ -215,6 +246,7 @@ class NodeLifecycle(Controller):
             evict=intent.evict,
             restored=intent.restored,
             wall_ms=self.env.clock.wall_ms(),
+            silent_for_s=verdict.silent_for_s,
         )
         if wanted is None:
             return
@@ -224,7 +256,9 @@ class NodeLifecycle(Controller):
             if wanted.status != node.status:
                 stored = await self.env.client.update_status(wanted)
                 wanted.metadata.resourceVersion = stored.metadata.resourceVersion
-            if wanted.spec != node.spec:
+            if wanted.spec != node.spec and (self._verdict(intent.node).health in _SILENT) == (
+                intent.health in _SILENT
+            ):
                 await self.env.client.update(wanted)
         except FencedError:
             raise
@@ -235,25 +269,19 @@ class NodeLifecycle(Controller):
         kind, reason = _EVENTS[intent.health]
         self.env.events.event(node, kind, reason, f"Node {intent.node}: {intent.reason}")
 
-    def _is_heard(self, name: str) -> bool:
-        """Whether a node sends heartbeats. It may have returned while the writes for other nodes were running."""
-        return is_heard(self._table.contact(name), self.env.clock.monotonic(), self._config)
+    def _may_evict(self, name: str, now_s: float) -> bool:
+        """Whether a dead node has pods whose time has come, and the rate of evictions allows to begin."""
+        if not self._pods_to_evict(name):
+            return False
+        if name not in self._evicting and self._evictions.take(now_s):
+            self._evicting.add(name)
+        return name in self._evicting
 
-    async def _evict(self, intents: Sequence[EvictPods], now_s: float) -> None:
-        self._evicting &= {intent.node for intent in intents}
-        doomed: list[tuple[Pod, str]] = []
-        for intent in intents:
-            pods = pods_to_evict(self._pods.by_index(BY_NODE, intent.node), intent.dead_for_s, self._may_move)
-            if not pods:
-                continue
-            if judge(self._table.contact(intent.node), now_s, self._config).health is not NodeHealth.DEAD:
-                continue  # the node sent a heartbeat while other nodes were being marked
-            if intent.node not in self._evicting:
-                if not self._evictions.take(now_s):
-                    continue
-                self._evicting.add(intent.node)
-            doomed.extend((pod, intent.cause.name.lower()) for pod in pods)
-        await _all(lambda one: self._evict_pod(*one), doomed)
+    def _pods_to_evict(self, name: str) -> list[Pod]:
+        verdict = self._verdict(name)
+        if verdict.health is not NodeHealth.DEAD:
+            return []
+        return pods_to_evict(self._pods.by_index(BY_NODE, name), verdict.dead_for_s, self._may_move)
 
     def _may_move(self, pod: Pod) -> bool:
         """Whether the node selection of a pod allows another node. The answer is kept until the next search for
@@ -265,8 +293,8 @@ class NodeLifecycle(Controller):
             self._movable[key] = any(selects_node(spec, node) for node in others)
         return self._movable[key]
 
-    async def _evict_pod(self, pod: Pod, reason: str) -> None:
-        if not self._is_heard(pod.spec.nodeName):
+    async def _evict(self, pod: Pod, reason: str) -> None:
+        if pod.spec.nodeName in self._evicting and self._verdict(pod.spec.nodeName).health is NodeHealth.DEAD:
             await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
 
     async def _delete(self, pod: Pod, why: str, reason: str, *, by_force: bool = True) -> None:
@@ -296,16 +324,23 @@ class NodeLifecycle(Controller):
         log.info("event=pod_evicted pod=%s/%s node=%s reason=its %s", meta.namespace, meta.name, pod.spec.nodeName, why)
         self.env.events.event(pod, "Warning", "TaintManagerEviction", f"Deleted pod {meta.name}: its {why}")
 
-    async def _remove_orphans(self, now_s: float) -> None:
-        """Delete pods whose Node object no longer exists."""
+    def _orphans_due(self, now_s: float) -> list[str]:
+        """Return the names of the nodes that have pods, but no Node object."""
         if now_s < self._next_orphan_scan_s:
-            return
+            return []
         self._next_orphan_scan_s = now_s + _ORPHAN_SCAN_S
         self._movable.clear()
         missing = {name for name in self._pods.index_keys(BY_NODE) if name not in self._by_name}
-        twice = [pod for name in sorted(missing & self._orphaned_nodes) for pod in self._pods.by_index(BY_NODE, name)]
+        twice = sorted(missing & self._orphaned_nodes)
         self._orphaned_nodes = missing
-        await _all(lambda pod: self._delete(pod, "node no longer exists", metrics.NODE_DELETED), twice)
+        return twice
+
+    async def _remove_orphans(self, name: str) -> None:
+        async def remove(pod: Pod) -> None:
+            if name not in self._by_name:
+                await self._delete(pod, "node no longer exists", metrics.NODE_DELETED)
+
+        await _all(remove, self._pods.by_index(BY_NODE, name))
 
     # -- metrics and events ----------------------------------------------------------------------------------------
 

@@ -11,13 +11,13 @@ is **dead**. The pods that a controller replaces elsewhere are then deleted at o
 that, so they wait as long as in Kubernetes (``stays_s``). Three causes of missing heartbeats are treated separately:
 
 * The replica that holds the session may have failed. Agents then get time to connect to another replica.
-* That replica may be late, because it is overloaded. Its agents then get time until it has caught up, 50 s at most.
+* That replica or the leader may be late. The agents then get time until it has caught up, 50 s at most.
 * The leader may be new. It declares a node dead or alive only from what it has observed itself, so it does neither at
-  once.
+  once. While it has not heard most nodes, it waits for 50 s.
 
 In a large cluster, agents send heartbeats less often, and spread their moves to another replica. Each of these times
-then grows with the additional interval (``NodeContact.slack_s``). While many agents still arrive, the others get up to
-120 s.
+then grows with the additional interval (``NodeContact.slack_s``). They also grow while replicas are slow, or other
+agents still arrive late (``NodeContact.patience_s``).
 
 If a node is silent, the node may be dead, or the control plane may be disconnected from it. So the pods of a silent
 node are replaced only if **other nodes are heard at the same time**:
@@ -83,6 +83,7 @@ __all__ = [
     "pods_to_evict",
     "stays_s",
     "waits_for_its_node",
+    "with_stored_goodbye",
 ]
 
 UNREACHABLE_TAINT: Final = (UNREACHABLE, "NoExecute")
@@ -175,14 +176,15 @@ _HEARD: Final = frozenset({NodeHealth.ALIVE, NodeHealth.NOT_READY})
 
 @dataclass(frozen=True, slots=True)
 class NodeVerdict:
-    """The health of a node, the reason, and for how long it has been dead. ``cause`` and ``suspect_s``, the time at
-    which the node became Suspect, are set only for a node that is not heard."""
+    """The health of a node, the reason, and for how long it has been dead. ``cause``, ``silent_for_s`` and
+    ``suspect_s``, the time at which the node became Suspect, are set only for a node that is not heard."""
 
     health: NodeHealth
     reason: str = ""
     dead_for_s: float = 0.0
     cause: Cause | None = None
     suspect_s: float = 0.0
+    silent_for_s: float = 0.0
 
 
 _ALIVE: Final = NodeVerdict(NodeHealth.ALIVE, "the agent sends heartbeats")
@@ -205,7 +207,6 @@ class EvictPods:
     """Delete the pods of the node, except those that still tolerate its taint."""
 
     node: str
-    dead_for_s: float
     cause: Cause
 
 
@@ -229,15 +230,19 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
     if contact is None:
         return NodeVerdict(NodeHealth.UNSURE)
     suspect_s, cause = _suspect_at(contact, now_s, config)
-    if not contact.departed:
-        suspect_s = max(suspect_s, _excused_until(contact, config), _queued_until(contact, cause, suspect_s))
+    if not contact.drained:
+        suspect_s = max(suspect_s + contact.patience_s, _excused_until(contact, config))
     dead_s = suspect_s if contact.drained else suspect_s + config.not_ready_after_s
     if now_s >= dead_s:
-        return NodeVerdict(NodeHealth.DEAD, cause.value, now_s - dead_s, cause, suspect_s)
+        return NodeVerdict(
+            NodeHealth.DEAD, cause.value, now_s - dead_s, cause, suspect_s, now_s - contact.silent_since_s
+        )
     if now_s >= suspect_s:
         return NodeVerdict(NodeHealth.SUSPECT, cause.value, cause=cause, suspect_s=suspect_s)
     is_active = contact.open and not contact.is_idle
     if is_active and contact.last_seen_s is not None and not _source_is_silent(contact, now_s, config):
+        if (contact.source_heard_s or now_s) >= contact.last_seen_s + config.missed_s + contact.slack_s:
+            return NodeVerdict(NodeHealth.UNSURE)  # the silence is excused, but that does not revive a dead node
         if contact.not_ready:
             return NodeVerdict(NodeHealth.NOT_READY, contact.not_ready)
         return _ALIVE
@@ -261,23 +266,16 @@ def has_agent(node: Node, contact: NodeContact | None, lease: SeenLease | None, 
 
 
 def _source_is_silent(contact: NodeContact, now_s: float, config: LifecycleConfig) -> bool:
-    return contact.source_heard_s is not None and now_s - contact.source_heard_s > config.replica_stale_s
+    stale_s = config.replica_stale_s + contact.patience_s
+    return contact.source_heard_s is not None and now_s - contact.source_heard_s > stale_s
 
 
 def _excused_until(contact: NodeContact, config: LifecycleConfig) -> float:
-    """The time until which the lateness of its replica explains the silence of a node. 0 if it does not."""
-    silent_since_s = contact.known_since_s if contact.last_seen_s is None else contact.last_seen_s
-    if contact.source_late_s is None or silent_since_s > contact.source_late_s + config.replica_stale_s:
+    """The time until which the lateness of the leader or its replica explains the silence of a node. 0 if it does
+    not."""
+    if contact.source_late_s is None or contact.silent_since_s > contact.source_late_s + config.replica_stale_s:
         return 0.0
-    return min(contact.source_late_s + config.late_grace_s + contact.slack_s, silent_since_s + LEASE_GRACE_S)
-
-
-def _queued_until(contact: NodeContact, cause: Cause, suspect_s: float) -> float:
-    """The time until which the agent of a large cluster may wait behind others that connect. 0 if it cannot."""
-    if cause is Cause.SILENT or not contact.slack_s or contact.crowded_s is None or contact.crowded_s[0] > suspect_s:
-        return 0.0
-    silent_since_s = contact.known_since_s if contact.last_seen_s is None else contact.last_seen_s
-    return min(contact.crowded_s[1], silent_since_s + failure_timings.CROWDED_MOVE_S)
+    return min(contact.source_late_s + config.late_grace_s + contact.slack_s, contact.silent_since_s + LEASE_GRACE_S)
 
 
 def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> tuple[float, Cause]:
@@ -359,12 +357,13 @@ def decide(
     cases = []
     for node in nodes:
         contact = contact_of(node.metadata.name)
-        if contact is not None and STOPPED_ANNOTATION in node.metadata.annotations:
-            contact = _with_stored_goodbye(node, contact)
+        if STOPPED_ANNOTATION in node.metadata.annotations:
+            contact = with_stored_goodbye(node, contact)
         restored = revision - int(node.metadata.resourceVersion or 0) >= config.restore_revisions
         cases.append(_Case(node, judge(contact, now_s, config), contact, restored))
     open_cases = [case for case in cases if not case.given_up and not case.drained]
     most = config.down_fraction * len(open_cases)
+    _await_first_contacts(open_cases, now_s, most + config.down_fraction * len(renewals))
     down = sum(1 for case in open_cases if case.verdict.health in (NodeHealth.SUSPECT, NodeHealth.DEAD))
     silent_s = max(
         (case.verdict.suspect_s for case in open_cases if case.verdict.health is NodeHealth.DEAD), default=0.0
@@ -394,10 +393,20 @@ def decide(
     return LifecycleDecision(intents, down=down, considered=len(open_cases), cut_off=cut_off, brake=brake)
 
 
-def _with_stored_goodbye(node: Node, contact: NodeContact) -> NodeContact:
+def _await_first_contacts(cases: Sequence[_Case], now_s: float, most: float) -> None:
+    """Withdraw the verdicts on nodes that were never heard, if there are more than ``most`` of them. The replicas have
+    probably just started then, and cannot take sessions yet."""
+    unheard = [(case, case.contact) for case in cases if case.contact is not None and case.contact.last_seen_s is None]
+    for case, contact in unheard if len(unheard) > most else ():
+        if now_s < contact.known_since_s + LEASE_GRACE_S + contact.patience_s and not case.restored:
+            case.verdict = NodeVerdict(NodeHealth.UNSURE)
+
+
+def with_stored_goodbye(node: Node, contact: NodeContact | None) -> NodeContact | None:
     """Add the goodbye that the Node object records. Its report may be missing, because the leader has changed or the
     agent's replica has stopped too, as in every restart of a machine's service."""
-    if contact.departed or _status_of(node, "Ready") != "True":
+    is_stored = STOPPED_ANNOTATION in node.metadata.annotations and _status_of(node, "Ready") == "True"
+    if contact is None or contact.departed or not is_stored:
         return contact
     return replace(contact, departed=True, broken_since_s=max(contact.known_since_s, contact.last_seen_s or 0.0))
 
@@ -420,7 +429,7 @@ def _intents(case: _Case, *, may_evict: bool, awaited: bool) -> Iterable[Intent]
         yield MarkNode(name, verdict.health, reason, evict, restored)
     # Only dead nodes have a cause; pods of nodes that are heard are deleted gracefully.
     if evict and verdict.cause is not None:
-        yield EvictPods(name, verdict.dead_for_s, verdict.cause)
+        yield EvictPods(name, verdict.cause)
 
 
 def pods_to_evict(
@@ -459,7 +468,14 @@ def waits_for_its_node(pod: Pod) -> bool:
 
 
 def marked(
-    node: Node, health: NodeHealth, *, reason: str, evict: bool, wall_ms: int, restored: bool = False
+    node: Node,
+    health: NodeHealth,
+    *,
+    reason: str,
+    evict: bool,
+    wall_ms: int,
+    restored: bool = False,
+    silent_for_s: float = 0.0,
 ) -> Node | None:
     """The Node with the conditions and taints that it should have, or None if it has them already."""
     statuses, taints = _wanted(node, health, evict=evict)
@@ -474,9 +490,10 @@ def marked(
     wanted.CopyFrom(node)
     for name, (status, word) in statuses.items():
         _set_condition(wanted, name, status, _AWAITED if awaited else word, reason, wall_ms)
-    if returned or retold:
+    has_died = health is NodeHealth.DEAD and _status_of(node, "Ready") != "Unknown"
+    if returned or retold or has_died:
         ready = next(c for c in wanted.status.conditions if c.type == "Ready")
-        ready.lastHeartbeatTime.seconds = wall_ms // 1000
+        ready.lastHeartbeatTime.seconds = int(wall_ms / 1000 - silent_for_s)
         if retold:
             ready.reason, ready.message = statuses["Ready"][1], reason
     _set_taints(wanted, taints, wall_ms)

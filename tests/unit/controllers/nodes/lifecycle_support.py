@@ -85,6 +85,8 @@ async def ship(replicas: int = 3, config: LifecycleConfig | None = None) -> Asyn
         built = Ship(rig, config)
         await settle()
         yield built
+        for lifecycle in built.lifecycles:
+            lifecycle.on_stop()
         for task in built.tasks:
             task.cancel()
         await asyncio.gather(*built.tasks, return_exceptions=True)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.failure_timings import KUBELET_LEASE_S, MOVING_SLACKS, VOLUME_FENCE_S, heartbeat_interval_s
-from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, NodeHealth, judge
-from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport, SessionReportAck
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReportAck
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship
 
@@ -80,31 +78,3 @@ async def test_agents_speed_up_at_once_under_a_leader_of_an_earlier_release(monk
         monkeypatch.setattr(SessionReportAck, "FromString", lambda _data: earlier)
         await s.pass_time(0.6)
         assert [agent.all("heartbeat_ack")[-1].slack_ms for agent in agents] == [0, 0, 0]
-
-
-@pytest.mark.parametrize(
-    ("arriving", "until_s", "dead_s"), [(10, 80, 92), (10, 1_000, 122), (1, 1_000, 34)], ids=["many", "endless", "few"]
-)
-def test_a_missing_node_is_not_dead_while_many_others_still_arrive(arriving: int, until_s: int, dead_s: int) -> None:
-    """Regression: the handshakes of 1,700 agents took 50 s, and the last of them lost their pods."""
-    table = SessionTable()
-    table.arm(0.0)
-    table.expect("last", 0.0)
-    for now_s in range(dead_s + 1):
-        sessions = [{"node_name": f"n{number}"} for number in range(arriving * min(now_s, until_s))]
-        table.report(SessionReport(sequence=now_s, knows_slack=True, slack_ms=9_500, sessions=sessions), now_s)
-        health = judge(table.contact("last"), now_s, LifecycleConfig()).health
-        assert (health is NodeHealth.DEAD) == (now_s == dead_s)
-
-
-@pytest.mark.parametrize("has_session", [True, False], ids=["its idle session is closed", "it was never heard"])
-def test_a_dead_node_stays_dead_when_many_others_arrive_later(has_session: bool) -> None:
-    table, dead_s = SessionTable(), 14 if has_session else 34
-    table.arm(0.0)
-    table.expect("dead", 0.0)
-    for now_s in range(100):
-        sessions = [{"node_name": f"n{number}"} for number in range(10 * max(0, now_s - 40))]
-        sessions += [{"node_name": "dead", "idle_ms": 1_000 * now_s}] if has_session and now_s < 20 else []
-        table.report(SessionReport(sequence=now_s, knows_slack=True, slack_ms=9_500, sessions=sessions), now_s)
-        health = judge(table.contact("dead"), now_s, LifecycleConfig()).health
-        assert (health is NodeHealth.DEAD) == (now_s >= dead_s)

@@ -201,23 +201,20 @@ async def test_pods_stay_on_a_node_that_returns_while_it_is_marked_dead(monkeypa
 
         monkeypatch.setattr(client, "update_status", wait_and_store)
         await dying.hang_up()
-        deciding = asyncio.ensure_future(asyncio.sleep(0))
-        while deciding.done() or not s.events.reasons:
-            await s.rig.pass_time(0.1, 0.1, *living)
-            deciding = asyncio.ensure_future(s.lifecycles[0].reconcile("nodes"))
-            await settle()
+        await s.pass_time(2.5, *living)
         again = s.rig.agent("n0", replica=1, boot_id="b2")
         await again.hello()
         await s.rig.pass_time(0.5, 0.1, again, *living)
         majority.set()
-        await deciding
+        await settle()
+        assert await s.node("n0") == ("Unknown", "True", ["suspect"]), "the taint is a second write"
         await s.pass_time(2.0, again, *living)
         assert await s.pods() == {"a"}
         assert await s.node("n0") == RECOVERED
 
 
 async def test_a_node_that_returns_while_others_are_marked_is_not_marked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controlplane.controllers.nodes.nodelifecycle._PARALLEL", 1)
+    monkeypatch.setattr("controlplane.controllers.nodes.node_writes._PARALLEL", 1)
     async with ship() as s:
         first, second, *living = await s.agents(5)
         client, majority = s.lifecycles[0].env.client, asyncio.Event()
@@ -230,17 +227,38 @@ async def test_a_node_that_returns_while_others_are_marked_is_not_marked(monkeyp
         monkeypatch.setattr(client, "update_status", wait_and_store)
         await first.hang_up()
         await second.hang_up()
-        deciding = None
-        while deciding is None or deciding.done():
-            await s.rig.pass_time(0.1, 0.1, *living)
-            deciding = asyncio.ensure_future(s.lifecycles[0].reconcile("nodes"))
-            await settle()
+        await s.pass_time(0.8, *living)
         again = s.rig.agent("n1", replica=1, boot_id="b2")
         await again.hello()
         await s.rig.pass_time(0.5, 0.1, again, *living)
         majority.set()
-        await deciding
+        await settle()
         assert (await s.node("n0"), await s.node("n1")) == (SUSPECT, ALIVE)
+
+
+async def test_a_wrong_mark_is_undone_while_other_marks_still_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: wrong marks stayed for a minute, until all other nodes were marked."""
+    monkeypatch.setattr("controlplane.controllers.nodes.node_writes._PARALLEL", 1)
+    async with ship() as s:
+        first, second, *living = await s.agents(5)
+        await first.hang_up()
+        await s.pass_time(0.8, *living, second)
+        client = s.lifecycles[0].env.client
+        store = client.update_status
+
+        async def hang_for_second(node: Node) -> Node:
+            if node.metadata.name == "n1":
+                await asyncio.Event().wait()
+            return await store(node)
+
+        monkeypatch.setattr(client, "update_status", hang_for_second)
+        await second.hang_up()
+        await s.pass_time(0.8, *living)
+        assert await s.node("n0") == SUSPECT
+        again = s.rig.agent("n0", replica=1, boot_id="b2")
+        await again.hello()
+        await s.pass_time(0.3, again, *living)
+        assert await s.node("n0") == RECOVERED
 
 
 async def test_a_node_that_returns_is_cleared() -> None:
