@@ -5,6 +5,7 @@ Start with ``sessions``, which accepts the stream of each agent. ``node_session`
 
 - The Node object: ``node_registration``, ``podcidr``, ``node_pressure`` and ``node_leases``.
 - Pods: ``assignments`` sends them to the agent, and ``pod_status`` and ``reported_status`` store their statuses.
-- Liveness: ``session_table`` has the leader's last contact with each node, and ``metrics_sessions`` the metrics.
+- Liveness: ``session_table`` has the leader's last contact with each node, ``observed_delays`` its patience, and
+  ``metrics_sessions`` the metrics.
 - Logs, commands and port forwarding: ``running`` finds the node, and ``agents`` calls it.
 """
