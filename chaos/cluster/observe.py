@@ -19,6 +19,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer, OperatorClient
 from controlplane.client.operator_client import leader_of
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.local import pods as local_pods
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -45,7 +46,8 @@ _ASK_TIMEOUT_MS: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class ObservedPod:
-    """The properties of a pod that chaos runs use. ``restarts`` is the sum over all containers."""
+    """The properties of a pod that chaos runs use. ``restarts`` is the sum over all containers. ``deleting`` also holds
+    while the pod is marked as lost, because it is no replica then."""
 
     uid: str
     name: str
@@ -89,7 +91,7 @@ def view(pod: Pod, workload: str = "") -> ObservedPod:
         node=pod.spec.nodeName,
         restarts=sum(status.restartCount for status in pod.status.containerStatuses),
         ready=any(c.type == "Ready" and c.status == "True" for c in pod.status.conditions),
-        deleting=pod.metadata.HasField("deletionTimestamp"),
+        deleting=pod.metadata.HasField("deletionTimestamp") or lost_mark(pod) is not None,
         containers=tuple((status.name, status.restartCount) for status in pod.status.containerStatuses),
         starts_again=pod.spec.restartPolicy != "Never",
         namespace=pod.metadata.namespace,

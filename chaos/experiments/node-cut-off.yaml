@@ -1,7 +1,7 @@
 title: a machine is cut off from the control plane
 description: >-
   The agent of a node and its pods run, but reach no control-plane replica. The node is considered dead, and its pods
-  are replaced on other nodes. When the links are back, the node stops the pods that were replaced.
+  are replaced on other nodes. When the links are back, the original pods stay, and their replacements go.
 tags: [network, node]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

@@ -14,7 +14,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 __all__ = ["pods_replaced", "unschedulable"]
 
 _NOTICED_S: Final = 30.0
-#: The time in which controllers react: they delete the pods of a node that is not Ready, and create replacements.
+#: The time in which controllers react: they create replacements for the pods of a node that is not Ready.
 _REACTION_S: Final = 1.0
 _POLL_S: Final = 0.2
 

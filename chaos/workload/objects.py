@@ -24,6 +24,7 @@ from controlplane.kube import pod_amounts
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import pod_is_ready
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.batch_v1_pb2 import Job
@@ -160,7 +161,7 @@ def pod_facts(pod: Pod, killed_by: str = "") -> RecordedPod:
         workload=str(workload_of(pod)),
         node=pod.spec.nodeName,
         ready=pod_is_ready(pod),
-        deleting=deleting,
+        deleting=deleting or lost_mark(pod) is not None,
         unschedulable="" if pod.spec.nodeName else next(refusals, "")[:_MESSAGE_MAX],
         restarts=sum(status.restartCount for status in statuses),
         ended=bool(ended) and (not deleting or len(ended) == len(statuses)),  # a deletion ends with the last exit

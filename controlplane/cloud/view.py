@@ -23,6 +23,7 @@ from controlplane.kube.objects import (
     pod_is_finished,
     queue_key,
 )
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
@@ -185,7 +186,7 @@ class ClusterView:
     def _takes_room(self, pod: Pod) -> bool:
         meta = pod.metadata
         ends_soon = abs(meta.deletionTimestamp.seconds - self.now_s) <= _ENDS_SOON_S
-        return not (is_expendable(pod) or ends_soon or meta.uid in self._evicted)
+        return not (is_expendable(pod) or is_lost(pod) or ends_soon or meta.uid in self._evicted)
 
     def place(self, pods: Sequence[Pod], *, preempts: bool = False) -> list[Pod]:
         """Place pods in the simulation for the rest of the scan. Returns the pods that fit nowhere."""

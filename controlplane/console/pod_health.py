@@ -10,6 +10,7 @@ from controlplane.api.columns import pod_status
 from controlplane.console.rows import BAD, GOOD, IDLE, UNSURE
 from controlplane.diagnosis.workload import needs_attention, trouble_of
 from controlplane.kube.objects import node_relays, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["PodHealth"]
@@ -29,11 +30,11 @@ class PodHealth:
         self._owned: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
         for pod in pods:
             self.states[queue_key(pod)] = state = self._state(pod)
-            if not pod_is_finished(pod):
+            if not pod_is_finished(pod) and lost_mark(pod) is None:
                 self._owned[pod.metadata.namespace, *_workload_of(pod)].append(state)
 
     def of_workload(self, namespace: str, kind: str, name: str) -> Sequence[str]:
-        """The states of the unfinished pods of a workload."""
+        """The states of the unfinished pods of a workload, without those that are marked as lost."""
         return self._owned.get((namespace, kind, name), ())
 
     def says(self, pod: Pod) -> str:

@@ -22,6 +22,7 @@ from controlplane.kube.objects import (
     pod_is_ready,
     queue_key,
 )
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.kube.pod_states import unready_containers
 from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Node, NodeCondition, Pod
 
@@ -272,4 +273,6 @@ def _advice(pod: Pod, status: str) -> tuple[str, str]:
         return "pod_image", "Check the name of the image, and the access to its registry"
     if any(one.restartCount and one.lastState.HasField("terminated") for one in _containers(pod)):
         return "pod_crashing", f"`qd logs {which} --previous` shows why it ended"
+    if lost_mark(pod) is not None:
+        return "pod_not_ready", "It is replaced, but kept for its files; delete it if you do not need them"
     return "pod_not_ready", describe

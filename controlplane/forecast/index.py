@@ -22,6 +22,7 @@ from controlplane.kube.objects import (
     pod_is_ready,
     queue_key,
 )
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.volume_groups import claim_keys
 from controlplane.kube.volumes import LOCAL_PROVISIONER, claim_name, default_claim, default_storage_class
@@ -77,7 +78,7 @@ class ClusterIndex:
     def __init__(self, objects: ClusterObjects, now_ms: int) -> None:
         self.objects, self.now_ms = objects, now_ms
         self.nodes = {one.metadata.name: one for one in objects.parse(Node)}
-        listed = objects.parse(Pod)
+        listed = [one for one in objects.parse(Pod) if not is_lost(one)]  # these have replacements already
         self.pods = {
             one.metadata.uid: one
             for one in listed

@@ -20,7 +20,8 @@ from controlplane.forecast.volumes import TiedVolume
 from controlplane.kube.backups import FAILOVER_S
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_silent
-from controlplane.kube.tolerations import UNREACHABLE, patient_toleration_s, tolerated_s
+from controlplane.kube.pod_mobility import is_interchangeable
+from controlplane.kube.tolerations import UNREACHABLE, tolerated_s
 from controlplane.kube.volume_groups import claim_keys
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Taint
@@ -207,13 +208,14 @@ class Playback:
         return 0.0
 
     def _stays_s(self, pod: Pod, tainted_s: Mapping[str, float]) -> float:
+        """The time until the pod's controller can replace it."""
         nodes, own = self.index.nodes, pod.spec.nodeName
         if own in tainted_s:
             return tainted_s[own] + tolerated_s(pod.spec.tolerations, _UNREACHABLE)
-        if own not in self.index.agents:
-            return lifecycle.LEASE_GRACE_S + patient_toleration_s(pod.spec.tolerations, _UNREACHABLE)
+        if own not in self.index.agents or not is_interchangeable(pod):
+            return lifecycle.deleted_after_s(pod)
         others = (node for name, node in nodes.items() if name != own)
-        return lifecycle.stays_s(pod, lambda one: any(selects_node(one.spec, node) for node in others))
+        return lifecycle.given_up_after_s(pod, lambda one: any(selects_node(one.spec, node) for node in others))
 
     def _evict(self, uid: str) -> bool:
         """Evict a pod if its budget allows that now."""

@@ -1,14 +1,20 @@
-"""Decide whether a new pod on another node can take the place of a pod. All functions are pure."""
+"""Decide whether a new pod on another node can take the place of a pod. All functions are pure.
+
+The control plane marks such a pod as *lost* when its node seems to have failed. The pod's controller then creates a
+replacement, but the pod and its files stay, because the suspicion may be wrong.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from controlplane.kube.objects import containers_of
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.kube.objects import containers_of, pod_is_ready
+from controlplane.pb.k8s.core_v1_pb2 import Pod, PodCondition
 
-__all__ = ["is_interchangeable", "is_written", "persistent_volume_of"]
+__all__ = ["LOST", "is_interchangeable", "is_lost", "is_written", "lost_mark", "persistent_volume_of", "with_lost_mark"]
 
+#: The type of the condition that only a lost pod has.
+LOST: Final = "quarterdeck.dev/Lost"
 #: The controllers that create another pod as soon as one is deleted, as (API group, kind). A Job is none of them: it
 #: counts the pod as failed, waits for its back-off, and loses the work that the pod has done.
 _REPLACE_AT_ONCE: Final = frozenset({("apps", "ReplicaSet"), ("", "ReplicationController")})
@@ -24,6 +30,29 @@ def is_interchangeable(pod: Pod) -> bool:
         for owner in pod.metadata.ownerReferences
     )
     return replaced and not persistent_volume_of(pod)
+
+
+def lost_mark(pod: Pod) -> PodCondition | None:
+    """Return the condition that marks the pod as lost, if it has one."""
+    for condition in pod.status.conditions:
+        if condition.type == LOST:
+            return condition
+    return None
+
+
+def is_lost(pod: Pod) -> bool:
+    """Whether the pod is marked as lost and is not ready. Such a pod counts for no quota and no autoscaler."""
+    return lost_mark(pod) is not None and not pod_is_ready(pod)
+
+
+def with_lost_mark(pod: Pod, reason: str, wall_ms: int) -> Pod:
+    """Return a copy of the pod that is marked as lost."""
+    changed = Pod()
+    changed.CopyFrom(pod)
+    message = f"node {pod.spec.nodeName} seems to have failed; this pod is replaced, but stays if the node recovers"
+    mark = changed.status.conditions.add(type=LOST, status="True", reason=reason, message=message)
+    mark.lastTransitionTime.seconds = wall_ms // 1000
+    return changed
 
 
 def persistent_volume_of(pod: Pod) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.objects import pod_is_finished
 from controlplane.kube.pod_amounts import Amounts, amounts, counted_spec, of_pod, written
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.volumes import attribute_classes, class_of, requested, storage_in
 from controlplane.pb.k8s.core_v1_pb2 import (
     PersistentVolumeClaim,
@@ -77,7 +78,7 @@ def usage_of(resource: str, obj: Any, now_s: int = 0) -> Amounts:
     failed to stop in time counts as finished."""
     taken = {f"count/{resource}": _ONE}
     match obj:
-        case Pod() if pod_is_finished(obj) or _is_overdue(obj, now_s):
+        case Pod() if pod_is_finished(obj) or _is_overdue(obj, now_s) or is_lost(obj):
             return taken
         case Pod():
             taken.update(_of_pod(obj))

@@ -32,8 +32,9 @@ from controlplane.client.interface import (
     UnavailableError,
 )
 from controlplane.kube.conditions import set_condition
-from controlplane.kube.objects import pod_is_finished, queue_key
+from controlplane.kube.objects import node_serves, pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.pod_moves import MOVES_TO
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
@@ -118,6 +119,8 @@ class Scheduler:
         self._wake = asyncio.Event()
         self._batch_size = BATCH_MAX
         self._gated: set[str] = set()
+        #: Node -> uid -> its lost pods. They count only while the node serves, so that they block no replacement.
+        self._lost: dict[str, dict[str, Pod]] = {}
         metrics.PENDING.labels("gated").set(0)
         results = ("scheduled", "unschedulable", "error")
         self._attempts = {result: metrics.ATTEMPTS.labels(result, name) for result in results}
@@ -193,6 +196,8 @@ class Scheduler:
                 awaited = self._preemptor.keeps_room_on(old.metadata.name)
                 self._retry_unschedulable("NodeDelete", only_related=not awaited)
             return
+        for pod in list(self._lost.get(new.metadata.name, {}).values()):
+            self._pod_changed(pod, pod)
         change = self._table.set_node(new)
         if change is NodeChange.NONE:
             return
@@ -212,12 +217,21 @@ class Scheduler:
             self._retry_unschedulable("NamespaceAdd" if old is None else "NamespaceUpdate")
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
+        if old is not None and (lost := self._lost.get(old.spec.nodeName)):
+            lost.pop(old.metadata.uid, None)
+            if not lost:
+                del self._lost[old.spec.nodeName]
         if new is None:
             if old is not None:
                 self._forget(old)
             return
         uid = new.metadata.uid
-        if pod_is_finished(new):
+        is_away = False
+        if is_lost(new):
+            self._lost.setdefault(new.spec.nodeName, {})[uid] = new
+            node = self._caches.of(Node).get(new.spec.nodeName)
+            is_away = node is None or not node_serves(node)
+        if is_away or pod_is_finished(new):
             self._forget(new)
         elif new.spec.nodeName:
             self._queue.remove(uid)

@@ -2,7 +2,7 @@
 surge, no pod on two nodes, and finally the wanted number of pods.
 
 The rules use the processes on the machines, not the state in the API. A pod does not count if the API reports that it
-is being deleted. This is normal on a node that is considered dead, because the pod's replacement must start.
+is being deleted or lost. That is normal on a node that is considered dead, because the pod's replacement must start.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ def _not_too_many(pods: Sequence[PodSeen], processes: Sequence[ProcessSeen], wan
         if isinstance(seen, PodSeen):
             if seen.deleting or seen.gone:
                 going.add(seen.uid)
+            else:
+                going.discard(seen.uid)  # a lost pod has returned
         elif seen.running:
             running[seen.uid].add(seen.node)
         else:

@@ -17,6 +17,7 @@ from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import pod_is_finished, queue_key, split_key
 from controlplane.kube.pod_amounts import amounts, may_be_resized
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.quota_usage import add_used, counted_form, counted_resource, in_scope, usage_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota, ResourceQuotaStatus, Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -124,6 +125,8 @@ def _usage_differs(old: Any, new: Any) -> bool:
         return False
     if pod_is_finished(new):
         return not pod_is_finished(old)
+    if is_lost(old) != is_lost(new):
+        return True
     if old.spec.HasField("activeDeadlineSeconds") != new.spec.HasField("activeDeadlineSeconds"):
         return True
     return may_be_resized(new) and usage_of("pods", old) != usage_of("pods", new)

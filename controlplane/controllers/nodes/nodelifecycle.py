@@ -1,5 +1,5 @@
-"""The lifecycle controller for nodes with an agent. It writes their health into Node objects, and deletes the pods of
-dead nodes.
+"""The lifecycle controller for nodes with an agent. It writes their health into Node objects, and has the pods of
+dead nodes replaced and later deleted.
 
 ``nodelifecycle_decide`` makes the decisions from the session table of the leader. Writes go through the fenced client,
 so a deposed leader that does not know it yet cannot evict pods. Unlike other controllers, this one runs periodically,
@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import until_tick_s
-from controlplane.base.cooperative import run_cooperatively
+from controlplane.base.cooperative import Parts, run_cooperatively
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
@@ -35,17 +35,20 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
     MarkNode,
     NodeHealth,
     NodeVerdict,
+    PodFate,
     decide,
+    fate_of,
     has_agent,
     is_marked_alive,
     judge,
     marked,
-    pods_to_evict,
     waits_for_its_node,
     with_stored_goodbye,
 )
+from controlplane.controllers.nodes.pod_readiness import mark_unreachable
 from controlplane.kube.node_selection import selects_node
-from controlplane.kube.objects import node_is_ready, node_is_simulated
+from controlplane.kube.objects import node_is_ready, node_is_simulated, queue_key
+from controlplane.kube.pod_mobility import with_lost_mark
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
 
@@ -182,7 +185,7 @@ class NodeLifecycle(Controller):
         if decision.cut_off:
             self._cut_off_s = now_s
         self._note(decision, nodes)
-        self._plan_writes(decision, now_s)
+        await run_cooperatively(self._plan_writes(decision, now_s), self.env.clock)
         return min(beat_s, until_tick_s(self.env.clock, beat_s)) if beat_s == _BEAT_S_MIN else beat_s
 
     def _divide(self, now_s: float) -> tuple[list[Node], list[float]]:
@@ -206,11 +209,15 @@ class NodeLifecycle(Controller):
 
     # -- writes ----------------------------------------------------------------------------------------------------
 
-    def _plan_writes(self, decision: LifecycleDecision, now_s: float) -> None:
+    def _plan_writes(self, decision: LifecycleDecision, now_s: float) -> Parts[None]:
         marks = {one.node: one for one in decision.intents if isinstance(one, MarkNode)}
         evictions = {one.node: one for one in decision.intents if isinstance(one, EvictPods)}
         self._evicting &= evictions.keys()
-        due = {name: one for name, one in evictions.items() if self._may_evict(name, now_s)}
+        due: dict[str, EvictPods] = {}
+        for name, eviction in evictions.items():
+            yield
+            if self._may_evict(name, now_s):
+                due[name] = eviction
         silent: dict[str, Job] = {name: partial(self._remove_orphans, name) for name in self._orphans_due(now_s)}
         heard: dict[str, Job] = {}
         for name in marks | due:
@@ -279,9 +286,10 @@ class NodeLifecycle(Controller):
 
     def _pods_to_evict(self, name: str) -> list[Pod]:
         verdict = self._verdict(name)
-        if verdict.health is not NodeHealth.DEAD:
-            return []
-        return pods_to_evict(self._pods.by_index(BY_NODE, name), verdict.dead_for_s, self._may_move)
+        return [pod for pod in self._pods.by_index(BY_NODE, name) if self._fate(pod, verdict) is not PodFate.STAYS]
+
+    def _fate(self, pod: Pod, verdict: NodeVerdict) -> PodFate:
+        return fate_of(pod, verdict, self._may_move, self.env.clock.wall_ms())
 
     def _may_move(self, pod: Pod) -> bool:
         """Whether the node selection of a pod allows another node. The answer is kept until the next search for
@@ -294,8 +302,27 @@ class NodeLifecycle(Controller):
         return self._movable[key]
 
     async def _evict(self, pod: Pod, reason: str) -> None:
-        if pod.spec.nodeName in self._evicting and self._verdict(pod.spec.nodeName).health is NodeHealth.DEAD:
-            await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
+        if pod.spec.nodeName not in self._evicting:
+            return
+        match self._fate(pod, self._verdict(pod.spec.nodeName)):
+            case PodFate.LOST:
+                await self._mark_lost(pod)
+            case PodFate.DELETED:
+                await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
+
+    async def _mark_lost(self, pod: Pod) -> None:
+        wall_ms = self.env.clock.wall_ms()
+        lost = with_lost_mark(pod, "NodeUnreachable", wall_ms)
+        mark_unreachable(lost, wall_ms)
+        try:
+            await self.env.client.update_status(lost)
+        except FencedError:
+            raise
+        except ApiError as error:
+            log.info("event=evict_failed pod=%s reason=%s", queue_key(pod), error)
+            return
+        log.info("event=pod_lost pod=%s node=%s", queue_key(pod), pod.spec.nodeName)
+        self.env.events.event(pod, "Warning", "PodLost", lost.status.conditions[-1].message)
 
     async def _delete(self, pod: Pod, why: str, reason: str, *, by_force: bool = True) -> None:
         meta = pod.metadata

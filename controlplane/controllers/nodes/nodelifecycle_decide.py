@@ -7,8 +7,12 @@ All times are in seconds of the leader's own monotonic clock.
 A node is *heard* when a replica receives a message from its agent. A node becomes **Suspect** when its session broke
 and was not reopened on any replica within a short time, or when it has not been heard for longer than a healthy node is
 ever silent. Its endpoints are then removed from load balancing, and nothing else happens. If it stays Suspect, the node
-is **dead**. The pods that a controller replaces elsewhere are then deleted at once. All other pods gain nothing from
-that, so they wait as long as in Kubernetes (``stays_s``). Three causes of missing heartbeats are treated separately:
+is **dead**. The pods that a controller can replace elsewhere are then marked as lost (``kube.pod_mobility``).
+
+Invariant: **silence deletes no pod earlier than Kubernetes would**, which is after 50 s and the pod's toleration. The
+exceptions are pods that were deleted already, and nodes whose agent has reported that no pods are left.
+
+Three causes of missing heartbeats are treated separately:
 
 * The replica that holds the session may have failed. Agents then get time to connect to another replica.
 * That replica or the leader may be late. The agents then get time until it has caught up, 50 s at most.
@@ -57,8 +61,8 @@ from controlplane.base import failure_timings
 from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.kube.objects import STOPPED_ANNOTATION, SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
-from controlplane.kube.pod_mobility import is_interchangeable
-from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s
+from controlplane.kube.pod_mobility import is_interchangeable, lost_mark
+from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s, tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod, Taint
 
 __all__ = [
@@ -74,19 +78,23 @@ __all__ = [
     "MarkNode",
     "NodeHealth",
     "NodeVerdict",
+    "PodFate",
     "decide",
+    "deleted_after_s",
+    "fate_of",
+    "given_up_after_s",
     "has_agent",
     "is_heard",
     "is_marked_alive",
     "judge",
     "marked",
-    "pods_to_evict",
-    "stays_s",
     "waits_for_its_node",
     "with_stored_goodbye",
 ]
 
 UNREACHABLE_TAINT: Final = (UNREACHABLE, "NoExecute")
+_UNREACHABLE_KEY: Final = (UNREACHABLE, "", "NoExecute")
+_SUSPECT_KEY: Final = (SUSPECT_TAINT[0], "", SUSPECT_TAINT[1])
 #: Taints of a node that is heard but not ready. The first keeps new pods away, and the second evicts existing pods
 #: after some time.
 _NO_NEW_PODS: Final = (NOT_READY, "NoSchedule")
@@ -204,13 +212,21 @@ class MarkNode:
 
 @dataclass(frozen=True, slots=True)
 class EvictPods:
-    """Delete the pods of the node, except those that still tolerate its taint."""
+    """Replace or delete the pods of the node whose time has come."""
 
     node: str
     cause: Cause
 
 
 Intent = MarkNode | EvictPods
+
+
+class PodFate(Enum):
+    """What happens now to a pod of a dead node."""
+
+    STAYS = "stays"
+    LOST = "is marked as lost"
+    DELETED = "is deleted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,28 +448,41 @@ def _intents(case: _Case, *, may_evict: bool, awaited: bool) -> Iterable[Intent]
         yield EvictPods(name, verdict.cause)
 
 
-def pods_to_evict(
-    pods: Iterable[Pod], dead_for_s: float, may_move: Callable[[Pod], bool] = lambda pod: True
-) -> list[Pod]:
-    """The pods of a dead node to delete. These are all pods except finished ones, pods whose time has not come, and
-    pods that are already terminating and wait for their node. ``may_move`` is as in :func:`stays_s`."""
-    return [
-        pod
-        for pod in pods
-        if (not pod_is_finished(pod) or pod.metadata.HasField("deletionTimestamp"))
-        and not (pod.metadata.HasField("deletionTimestamp") and waits_for_its_node(pod))
-        and dead_for_s >= stays_s(pod, may_move)
-    ]
+def fate_of(pod: Pod, verdict: NodeVerdict, may_move: Callable[[Pod], bool], wall_ms: int) -> PodFate:
+    """Decide about a pod of a dead node. ``may_move`` is as in :func:`given_up_after_s`."""
+    if verdict.health is not NodeHealth.DEAD:
+        return PodFate.STAYS
+    is_given_up = verdict.dead_for_s >= given_up_after_s(pod, may_move)
+    if pod.metadata.HasField("deletionTimestamp"):
+        # Only the object is removed here. A pod that may still be saving its data keeps its grace period.
+        is_over = wall_ms >= 1000 * pod.metadata.deletionTimestamp.seconds or pod_is_finished(pod)
+        is_over = is_over or lost_mark(pod) is not None or verdict.cause is Cause.DRAINED
+        return PodFate.DELETED if is_given_up and is_over and not waits_for_its_node(pod) else PodFate.STAYS
+    if pod_is_finished(pod):
+        return PodFate.STAYS
+    if verdict.silent_for_s >= deleted_after_s(pod) or (is_given_up and verdict.cause is Cause.DRAINED):
+        return PodFate.DELETED
+    if not is_given_up or lost_mark(pod) is not None or not is_interchangeable(pod):
+        return PodFate.STAYS
+    # Such a pod may be a replacement that was placed on the dead node. Its own replacement would follow it.
+    may_repeat = pod.status.phase == "Pending" and tolerates(pod.spec.tolerations, _SUSPECT_KEY)
+    return PodFate.STAYS if may_repeat else PodFate.LOST
 
 
-def stays_s(pod: Pod, may_move: Callable[[Pod], bool]) -> float:
-    """How long a pod stays on a dead node. ``may_move`` says whether the pod's node selection allows another node.
+def deleted_after_s(pod: Pod) -> float:
+    """How long a node must be silent before this pod is deleted."""
+    return LEASE_GRACE_S + patient_toleration_s(pod.spec.tolerations, _UNREACHABLE_KEY)
+
+
+def given_up_after_s(pod: Pod, may_move: Callable[[Pod], bool]) -> float:
+    """How long the control plane waits for a pod on a dead node. ``may_move`` says whether the pod's node selection
+    allows another node.
 
     The pod's toleration decides. But the default of 0 s counts only for a pod that is replaced elsewhere at once. Other
     pods have that default if an earlier release created them, or if they have lost their controller since.
     """
-    taint = UNREACHABLE_TAINT[0], "", UNREACHABLE_TAINT[1]
-    quick_s, patient_s = tolerated_s(pod.spec.tolerations, taint), patient_toleration_s(pod.spec.tolerations, taint)
+    quick_s = tolerated_s(pod.spec.tolerations, _UNREACHABLE_KEY)
+    patient_s = patient_toleration_s(pod.spec.tolerations, _UNREACHABLE_KEY)
     return quick_s if quick_s != patient_s and is_interchangeable(pod) and may_move(pod) else patient_s
 
 

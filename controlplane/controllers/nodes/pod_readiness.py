@@ -22,11 +22,11 @@ from controlplane.controllers.indexes import BY_NODE
 from controlplane.kube.objects import node_is_silent, node_is_suspect
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodCondition
 
-__all__ = ["PodReadiness"]
+__all__ = ["PodReadiness", "mark_unreachable"]
 
-#: The reason of a condition Ready that this controller has set to False.
+#: The reason of a condition Ready that the control plane has set to False.
 _REASON: Final = "NodeUnreachable"
-#: The delay after the death of a node. Pods that are evicted at once need no mark.
+#: The delay after the death of a node. Pods that are marked as lost meanwhile need no second write.
 _EVICTION_S: Final = 0.5
 #: The time in which the reports of a returning agent are stored, and its node is marked as ready.
 _RETURN_S: Final = 5.0
@@ -100,16 +100,26 @@ class PodReadiness(Controller):
         """Change the condition, unless a report of the agent has changed the pod. Raises ConflictError in that case."""
         changed = Pod()
         changed.CopyFrom(pod)
-        ready = _ready_condition(changed)
-        ready.lastTransitionTime.seconds = self.env.clock.wall_ms() // 1000
         if is_dead:
-            ready.status, ready.reason, ready.message = "False", _REASON, f"node {pod.spec.nodeName} does not answer"
+            mark_unreachable(changed, self.env.clock.wall_ms())
         else:
+            ready = _ready_condition(changed)
+            ready.lastTransitionTime.seconds = self.env.clock.wall_ms() // 1000
             ready.status = "True"
             ready.ClearField("reason")
             ready.ClearField("message")
         with suppress(NotFoundError):
             await self.env.client.update_status(changed)
+
+
+def mark_unreachable(pod: Pod, wall_ms: int) -> None:
+    """Make a ready pod not ready, in such a way that :class:`PodReadiness` undoes it when the node returns."""
+    ready = _ready_condition(pod)
+    if ready.status == "True":
+        ready.MergeFrom(
+            PodCondition(status="False", reason=_REASON, message=f"node {pod.spec.nodeName} does not answer")
+        )
+        ready.lastTransitionTime.seconds = wall_ms // 1000
 
 
 def _is_dead(node: Node | None) -> bool:

@@ -7,8 +7,8 @@ together with the taint. A new leader starts counting again.
 
 Pods stay for 300 s on a node that is not ready but whose agent is heard, because new pods get a toleration for that
 time. Pods from earlier releases have no such toleration, but are treated in the same way. If the node's disk has
-failed, the pods that would leave a dead node at once leave after some seconds. But a disk that only hangs may recover,
-so it keeps the pods with an ``emptyDir``, whose files an eviction would delete.
+failed, the pods that are replaced at once on a dead node are marked as lost after some seconds. They stay for the 300 s
+too, because the disk may recover.
 
 Pods also stay for 300 s on a node whose kubelet is unreachable, as in Kubernetes. The default toleration of 0 s for
 that taint is meant for agents.
@@ -25,17 +25,17 @@ from typing import Final
 from controlplane.base.failure_timings import BAD_DISK_EVICTION_S
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
-from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT, stays_s
+from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT, given_up_after_s
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import (
-    HUNG_DISK,
     OUT_OF_SERVICE,
     node_has_bad_disk,
     node_is_silent,
     node_is_suspect,
     pod_is_finished,
 )
-from controlplane.kube.tolerations import FAILED_NODE_S, TaintKey, patient_toleration_s
+from controlplane.kube.pod_mobility import is_interchangeable, lost_mark, with_lost_mark
+from controlplane.kube.tolerations import FAILED_NODE_S, TaintKey, patient_toleration_s, tolerates_node
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
 
@@ -87,33 +87,46 @@ class TaintEviction(Controller):
             return None
         since = self._since[key] = {}
         doomed: list[Pod] = []
+        lost: list[Pod] = []
         next_s = math.inf
         keeps_finished = all(taint[0] != OUT_OF_SERVICE for taint in taints)  # users may want to read their logs
         for pod in self._pods.by_index(BY_NODE, key):
             if (keeps_finished and pod_is_finished(pod)) or pod.metadata.HasField("deletionTimestamp"):
                 continue
-            left_s = math.inf
+            left_s = until_lost_s = math.inf
             for taint in taints:
                 together = (pod.metadata.uid, taint)
                 since[together] = before.get(together, now_s)
-                left_s = min(left_s, since[together] + self._stays_s(pod, taint) - now_s)
+                left_s = min(left_s, since[together] + patient_toleration_s(pod.spec.tolerations, taint) - now_s)
+                if self._is_replaced_early(pod, taint):
+                    until_lost_s = since[together] + BAD_DISK_EVICTION_S - now_s
             if left_s <= 0:
                 doomed.append(pod)
-            else:
+            elif until_lost_s <= 0:
+                lost.append(pod)
                 next_s = min(next_s, left_s)
-        await asyncio.gather(*(self._evict(pod) for pod in doomed))
+            else:
+                next_s = min(next_s, left_s, until_lost_s)
+        await asyncio.gather(*map(self._evict, doomed), *map(self._mark_lost, lost))
         return None if next_s == math.inf else next_s
 
-    def _stays_s(self, pod: Pod, taint: TaintKey) -> float:
-        tolerated_s, node = patient_toleration_s(pod.spec.tolerations, taint), self._nodes.get(pod.spec.nodeName)
+    def _is_replaced_early(self, pod: Pod, taint: TaintKey) -> bool:
+        """Whether the pod is on a failed disk, and a replacement would run on another node."""
+        node = self._nodes.get(pod.spec.nodeName)
         if node is None or (taint[0], taint[2]) != NOT_READY_TAINT or not node_has_bad_disk(node):
-            return tolerated_s
-        only_hangs = any(HUNG_DISK in one.message for one in node.status.conditions if one.type == "Ready")
-        if only_hangs and any(volume.volumeSource.HasField("emptyDir") for volume in pod.spec.volumes):
-            return tolerated_s
+            return False
+        if lost_mark(pod) is not None or not is_interchangeable(pod) or tolerates_node(pod.spec.tolerations, node):
+            return False
         others = (one for one in self._nodes.list() if one is not node)
-        is_stateless = not stays_s(pod, lambda _: any(selects_node(pod.spec, one) for one in others))
-        return BAD_DISK_EVICTION_S if is_stateless and tolerated_s == FAILED_NODE_S else tolerated_s
+        is_stateless = not given_up_after_s(pod, lambda _: any(selects_node(pod.spec, one) for one in others))
+        return is_stateless and patient_toleration_s(pod.spec.tolerations, taint) == FAILED_NODE_S
+
+    async def _mark_lost(self, pod: Pod) -> None:
+        """The pod stays ready, so that it gets traffic while its Service has no other. Raises ApiError."""
+        lost = with_lost_mark(pod, "DiskFailed", self.env.clock.wall_ms())
+        await self.env.client.update_status(lost)
+        log.info("event=pod_lost pod=%s/%s node=%s", pod.metadata.namespace, pod.metadata.name, pod.spec.nodeName)
+        self.env.events.event(pod, "Warning", "PodLost", lost.status.conditions[-1].message)
 
     async def _evict(self, pod: Pod) -> None:
         meta = pod.metadata

@@ -42,6 +42,7 @@ from controlplane.kube.conditions import set_condition
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.errors import ApiError, ConflictError, FencedError
 from controlplane.kube.objects import queue_key
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -225,7 +226,7 @@ class PodAutoscaler(Controller):
             return by_range
         if not target.selector:
             return without_selector("SelectorRequired", "selector is required")
-        pods = self._selectors.pods_of(key)
+        pods = [pod for pod in self._selectors.pods_of(key) if not is_lost(pod)]
         if len(rivals := self._selectors.controlling(pods)) > 1:
             message = f"are controlled by more than one HPA (e.g. [{' '.join(rivals[:_NAMED_MAX])}])"
             return without_selector("AmbiguousSelector", f"pods by selector {target.selector} {message}")

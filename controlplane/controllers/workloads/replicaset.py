@@ -1,18 +1,21 @@
-"""The ReplicaSet controller. It keeps the number of pods that each ReplicaSet wants; ``replicaset_decide`` makes the
-decisions."""
+"""The ReplicaSet controller. It keeps the number of pods that each ReplicaSet wants; ``replicaset_decide`` and
+``lost_pods_decide`` make the decisions."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from controlplane.base.cooperative import run_cooperatively
-from controlplane.client.interface import ApiError, FencedError, NotFoundError
+from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import Gathering, delay_for_size_s, keeps_spec
-from controlplane.controllers.indexes import BY_NAMESPACE
+from controlplane.controllers.indexes import BY_NAMESPACE, BY_NODE
 from controlplane.controllers.ownership import controller_of, is_a
+from controlplane.controllers.workloads.lost_pods_decide import LostPodsPlan, decide_lost_pods
 from controlplane.controllers.workloads.pod_control import PodControl, random_suffix
 from controlplane.controllers.workloads.readiness import ReadyTimes
 from controlplane.controllers.workloads.replicaset_decide import (
@@ -27,6 +30,7 @@ from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.objects import node_serves, pod_is_ready, queue_key, split_key
+from controlplane.kube.pod_mobility import LOST, lost_mark
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
@@ -50,8 +54,11 @@ class ReplicaSetController(Controller):
         self._expectations = self._control.expectations
         self._ready = ReadyTimes(env.clock)
         self._gathering = Gathering(env.clock)
+        #: The uids of the pods that are marked as lost.
+        self._lost: set[str] = set()
         self._sets.on_change(self._set_changed)
         self._pods.on_change(self._pod_changed)
+        self._nodes.on_change(self._node_changed)
 
     def keys(self) -> Iterable[str]:
         return [queue_key(rs) for rs in self._sets.list()]
@@ -72,7 +79,22 @@ class ReplicaSetController(Controller):
         else:
             self.enqueue(queue_key(new))
 
+    def _node_changed(self, old: Node | None, new: Node | None) -> None:
+        if self._lost and new is not None and (old is None or node_serves(old) != node_serves(new)):
+            for pod in self._pods.by_index(BY_NODE, new.metadata.name):
+                if pod.metadata.uid in self._lost:
+                    self._enqueue_owner(pod)
+
+    def _enqueue_owner(self, pod: Pod) -> None:
+        if (owner := controller_of(pod.metadata)) is not None and is_a(owner, self.kind):
+            self.enqueue(f"{pod.metadata.namespace}/{owner.name}")
+
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
+        if old is not None:
+            self._lost.discard(old.metadata.uid)
+        if new is not None and lost_mark(new) is not None:
+            self._lost.add(new.metadata.uid)
+            self._enqueue_owner(new)
         before = None if old is None else controller_of(old.metadata)
         after = None if new is None else controller_of(new.metadata)
         if after is None or is_a(after, self.kind):
@@ -137,9 +159,15 @@ class ReplicaSetController(Controller):
             return None
         seen = self._expectations.wait_s(key) is None
         owned = await self._control.claim(rs, self._pods)
+        lost = self._decide_lost(rs, owned)
+        owned = list(lost.counted)
         failure: ApiError | None = None
         acted = False
-        if seen and not rs.metadata.HasField("deletionTimestamp"):
+        may_act = seen and not rs.metadata.HasField("deletionTimestamp")
+        if may_act and lost.delete:
+            acted = True
+            failure = await self._delete(key, rs, lost.delete)
+        elif may_act:
             around = self._control.surroundings(rs.metadata.namespace, self._pods, self._nodes)
             scale = await run_cooperatively(
                 decide_scale(rs, owned, self._node_serves, self._ready.for_s, around), self.env.clock
@@ -150,6 +178,7 @@ class ReplicaSetController(Controller):
                 failure = await self._control.create(key, rs, pods)
             elif scale.delete:
                 failure = await self._delete(key, rs, scale.delete)
+            await asyncio.gather(*map(self._remove_mark, lost.returned))
         why = "" if failure is None else str(failure)
         counting = decide_status(rs, owned, self._ready.for_s, why, self.env.clock.wall_ms() // 1000)
         plan = await run_cooperatively(counting, self.env.clock)
@@ -159,8 +188,21 @@ class ReplicaSetController(Controller):
             await self._write_status(rs, plan.status)
         if failure is not None:
             raise failure  # retried with back-off
-        waits = [s for s in (plan.recheck_s, self._expectations.wait_s(key)) if s is not None]
+        waits = [s for s in (plan.recheck_s, lost.recheck_s, self._expectations.wait_s(key)) if s is not None]
         return min(waits) if waits else None
+
+    def _decide_lost(self, rs: Replicated, pods: Sequence[Pod]) -> LostPodsPlan:
+        if not self._lost or self._lost.isdisjoint(pod.metadata.uid for pod in pods):
+            return LostPodsPlan(pods)
+        return decide_lost_pods(rs, pods, self._node_serves, self._ready.for_s, self.env.clock.wall_ms() // 1000)
+
+    async def _remove_mark(self, pod: Pod) -> None:
+        changed = Pod()
+        changed.CopyFrom(pod)
+        del changed.status.conditions[:]
+        changed.status.conditions.extend(one for one in pod.status.conditions if one.type != LOST)
+        with suppress(ConflictError, NotFoundError):  # that change of the pod causes another reconcile
+            await self.env.client.update_status(changed)
 
     async def _delete(self, key: str, rs: Replicated, pods: Sequence[Pod]) -> ApiError | None:
         """Delete pods, and return the first error for the condition ReplicaFailure."""

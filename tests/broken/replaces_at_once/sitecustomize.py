@@ -12,10 +12,10 @@ def waits_for_its_node(pod: Any) -> bool:
     return False
 
 
-def stays_s(pod: Any, may_move: Any) -> float:
+def deleted_after_s(pod: Any) -> float:
     return 0.0
 
 
-nodelifecycle_decide.stays_s = stays_s
+nodelifecycle_decide.deleted_after_s = deleted_after_s
 for module in (nodelifecycle, nodelifecycle_decide):
     module.waits_for_its_node = waits_for_its_node  # type: ignore[attr-defined]

@@ -34,7 +34,7 @@ def test_spread_pods_and_daemons_have_no_findings() -> None:
     ("kind", "failure", "drain"),
     [
         ("ReplicaSet", BRIEF, [BRIEF]),
-        ("Job", "Service shop/web has no endpoint for 300 s, and then until a replacement is Ready", [BRIEF]),
+        ("Job", "Service shop/web has no endpoint for 350 s, and then until a replacement is Ready", [BRIEF]),
         ("StatefulSet", LASTING, [BRIEF]),
         ("DaemonSet", LASTING, []),
         ("", *[text := "Service shop/web has no endpoint until its pod is created again", [text]]),

@@ -14,6 +14,7 @@ from controlplane.controllers.base import Environment
 from controlplane.controllers.indexes import add_indexes
 from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.session_rig import Agent, Rig, running
@@ -75,8 +76,9 @@ class Ship:
         return conditions["Ready"], conditions.get("Suspect", ""), sorted(t.key.split("/")[1] for t in node.spec.taints)
 
     async def pods(self) -> set[str]:
+        """The pods that are neither deleted nor marked as lost."""
         found = await self.rig.replicas[self.leader].client.list(Pod, namespace="default")
-        return {pod.metadata.name for pod in found.items}
+        return {pod.metadata.name for pod in found.items if lost_mark(pod) is None}
 
 
 @asynccontextmanager

@@ -6,9 +6,10 @@ import pytest
 
 from controlplane.base.errors import Code
 from controlplane.client.fenced import LEADER_KEY
-from controlplane.client.interface import ConflictError, FencedError, NotFoundError
+from controlplane.client.interface import ConflictError, FencedError
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import pod_is_ready
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.kube.tolerations import patient_toleration_s
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
@@ -151,15 +152,14 @@ async def test_a_deposed_leader_renews_no_lease() -> None:
             await c.leases.renew((await c.client.list(Node)).items, Fence(key=LEADER_KEY, mod_revision=1))
 
 
-async def test_the_only_agent_among_kubelets_loses_its_pods_within_seconds() -> None:
+async def test_the_only_agent_among_kubelets_has_its_pods_replaced_within_seconds() -> None:
     async with leader("k1", "k2") as c:
         await c.add_agent("a1")
         await c.rig.bound_pod("p", "a1")
         await c.live(10)
         await c.agents.pop("a1").hang_up()
         await c.live(20)
-        with pytest.raises(NotFoundError):
-            await c.pod()
+        assert lost_mark(await c.pod())
 
 
 async def test_an_agent_keeps_its_pods_when_the_kubelets_fall_silent_too() -> None:

@@ -20,6 +20,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
 from controlplane.controllers.nodes.tainteviction import TaintEviction
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import BAD_DISK
+from controlplane.kube.pod_mobility import lost_mark
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -55,7 +56,9 @@ async def test_a_node_whose_runtime_is_down_is_not_ready_within_a_second_and_its
 
 
 @pytest.mark.parametrize(("ill", "evicted"), [(1, ["web"]), (3, [])])
-async def test_a_node_with_a_failed_disk_loses_its_stateless_pods_unless_most_nodes_are_ill(ill, evicted) -> None:
+async def test_a_node_with_a_failed_disk_has_its_stateless_pods_replaced_unless_most_nodes_are_ill(
+    ill, evicted
+) -> None:
     async with ship() as s:
         agents, eviction = await s.agents(3), TaintEviction(s.lifecycles[0].env)
         await s.rig.bound_pod("web", "n0")
@@ -66,11 +69,11 @@ async def test_a_node_with_a_failed_disk_loses_its_stateless_pods_unless_most_no
             await s.pass_time(seconds, *agents)
             await eviction.reconcile("n0")
             pods = (await s.rig.client.list(Pod)).items
-            assert [pod.metadata.name for pod in pods if pod.metadata.HasField("deletionTimestamp")] == expected
+            assert [pod.metadata.name for pod in pods if lost_mark(pod)] == expected
 
 
-@pytest.mark.parametrize(("why", "at_once"), [("has not answered for 5 s", {"web"}), ("I/O error", {"web", "cache"})])
-async def test_a_pod_with_an_empty_dir_waits_five_minutes_for_a_disk_that_only_hangs(why, at_once) -> None:
+@pytest.mark.parametrize("why", ["has not answered for 5 s", "I/O error"])
+async def test_replaced_pods_wait_five_minutes_for_a_failed_disk(why) -> None:
     async with ship() as s:
         agents, eviction = await s.agents(3), TaintEviction(s.lifecycles[0].env)
         web = await s.rig.bound_pod("web", "n0")
@@ -83,8 +86,10 @@ async def test_a_pod_with_an_empty_dir_waits_five_minutes_for_a_disk_that_only_h
             await s.pass_time(seconds, *agents)
             next_eviction_s = await eviction.reconcile("n0")
         pods = (await s.rig.client.list(Pod)).items
-        assert {pod.metadata.name for pod in pods if pod.metadata.HasField("deletionTimestamp")} == at_once
-        assert next_eviction_s == (None if "cache" in at_once else pytest.approx(289, abs=1))
+        assert [(bool(lost_mark(pod)), pod.metadata.HasField("deletionTimestamp")) for pod in pods] == [
+            (True, False)
+        ] * 2
+        assert next_eviction_s == pytest.approx(289, abs=1)
 
 
 async def test_no_taint_drives_pods_away_that_a_replica_of_an_earlier_release_would_evict_at_once() -> None:
@@ -100,12 +105,11 @@ async def test_no_taint_drives_pods_away_that_a_replica_of_an_earlier_release_wo
         assert await s.node("n1") == ("False", "", ["not-ready", "not-ready"])
 
 
-async def test_a_killed_node_is_suspect_then_dead_and_its_pods_are_gone_within_three_seconds() -> None:
+async def test_a_killed_node_is_suspect_then_dead_and_its_pods_are_lost_within_three_seconds() -> None:
     async with ship() as s:
         dying, *living = await s.agents(3)
         await s.rig.bound_pod("a", "n0")
         await s.rig.bound_pod("b", "n1")
-        evictions, broken = metrics.EVICTIONS.labels("")._value.get(), evicted("session_broke")
         await dying.hang_up()
         await s.pass_time(0.8, *living)
         assert await s.node("n0") == SUSPECT
@@ -114,9 +118,7 @@ async def test_a_killed_node_is_suspect_then_dead_and_its_pods_are_gone_within_t
         assert await s.node("n0") == DEAD
         assert await s.pods() == {"b"}
         assert await s.node("n1") == ALIVE
-        assert s.events.reasons == ["NodeSuspect", "NodeNotReady", "TaintManagerEviction"]
-        assert metrics.EVICTIONS.labels("")._value.get() - evictions == 1
-        assert evicted("session_broke") - broken == 1
+        assert s.events.reasons == ["NodeSuspect", "NodeNotReady", "PodLost"]
         assert metrics.NODES_DOWN.labels("")._value.get() == 1
 
 
@@ -124,18 +126,15 @@ async def test_a_node_that_falls_silent_without_closing_is_found_too() -> None:
     async with ship() as s:
         _, *living = await s.agents(3)
         await s.rig.bound_pod("a", "n0")
-        before = evicted("silent")
         await s.pass_time(3.2, *living)
         assert await s.node("n0") == SUSPECT
-        assert evicted("silent") == before
         await s.pass_time(2.0, *living)
         assert await s.node("n0") == DEAD
         assert await s.pods() == set()
-        assert evicted("silent") - before == 1
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_a_short_outage_of_a_machine_ends_only_pods_that_are_replaced_elsewhere(leads: bool) -> None:
+async def test_a_short_outage_of_a_machine_ends_no_pod_and_replaces_only_stateless_ones(leads: bool) -> None:
     """Regression: a link that was down for 5 s shut a database down."""
     async with ship() as s:
         agents = await s.agents(3)
@@ -152,9 +151,8 @@ async def test_a_short_outage_of_a_machine_ends_only_pods_that_are_replaced_else
         await s.pass_time(8.0, *agents)
         assert await s.node(name) == DEAD
         left = (await s.rig.replicas[s.leader].client.list(Pod)).items
-        assert {p.metadata.name for p in left if not p.metadata.HasField("deletionTimestamp")} == {
-            "bare", "db", "pinned",
-        }  # fmt: skip
+        assert [pod.metadata.HasField("deletionTimestamp") for pod in left] == [False] * 4
+        assert await s.pods() == {"bare", "db", "pinned"}
 
 
 async def test_pods_with_the_same_node_selection_share_one_search_for_another_node() -> None:
@@ -169,7 +167,7 @@ async def test_pods_with_the_same_node_selection_share_one_search_for_another_no
             await s.rig.client.create(pod)
         with patch.object(nodelifecycle, "selects_node", wraps=selects_node) as search:
             await s.pass_time(8.0, *living)
-        assert len((await s.rig.client.list(Pod)).items) == 20
+        assert len(await s.pods()) == 20
         assert search.call_count < 10
 
 
@@ -544,7 +542,7 @@ async def test_a_pod_that_is_kept_after_its_node_says_that_it_was_disrupted(dele
         held = await s.rig.client.get(Pod, "a", namespace="default")
         held.metadata.finalizers.append("example.com/look")
         await s.rig.client.update(held)
-        await leaving.hang_up()
+        await (leaving.hang_up() if deleted else leaving.goodbye(drained=True))
         if deleted:
             await s.rig.client.delete(Node, "n0")
         await s.pass_time(11.0, *living)

@@ -11,17 +11,21 @@ from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.controllers.nodes.nodelifecycle_decide import (
     SUSPECT_TAINT,
     UNREACHABLE_TAINT,
+    Cause,
     EvictPods,
     LifecycleConfig,
     MarkNode,
     NodeHealth,
+    NodeVerdict,
+    PodFate,
     decide,
+    fate_of,
+    given_up_after_s,
     judge,
     marked,
-    pods_to_evict,
-    stays_s,
 )
 from controlplane.kube.objects import STOPPED_ANNOTATION
+from controlplane.kube.pod_mobility import with_lost_mark
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.controllers.objects import whole
 
@@ -356,8 +360,37 @@ def pod(name: str, *, phase: str = "Running", **toleration: str | int) -> Pod:
         pytest.param(pod("p", operator="Exists", tolerationSeconds=10), True, id="tolerated it long enough"),
     ],
 )
-def test_which_pods_of_a_node_dead_for_ten_seconds_go(case: Pod, goes: bool) -> None:
-    assert pods_to_evict([case], 10.0) == ([case] if goes else [])
+def test_which_pods_of_a_node_dead_for_ten_seconds_are_lost(case: Pod, goes: bool) -> None:
+    assert fate(case, 14) is (PodFate.LOST if goes else PodFate.STAYS)
+
+
+def fate(case: Pod, silent_for_s: float, cause: Cause = Cause.SILENT) -> PodFate:
+    """The node fell silent in 1970, and was dead 4 s later."""
+    verdict = NodeVerdict(NodeHealth.DEAD, "", silent_for_s - 4, cause, silent_for_s=silent_for_s)
+    return fate_of(case, verdict, lambda _pod: True, int(1000 * silent_for_s))
+
+
+@pytest.mark.parametrize("kind", ["", "Job", "StatefulSet", "ReplicaSet", "ReplicationController"])
+@pytest.mark.parametrize(("seconds", "deleted_s"), [(None, 350), (0, 50), (20, 70), (900, 950)])
+def test_silence_deletes_a_pod_when_kubernetes_would(kind: str, seconds: int | None, deleted_s: int) -> None:
+    case = owned("v1" if kind == "ReplicationController" else "apps/v1", kind)
+    if seconds is not None:
+        case.spec.tolerations.add(key=UNREACHABLE_TAINT[0], operator="Exists", tolerationSeconds=seconds)
+    add_default_tolerations(case.spec)
+    assert fate(case, deleted_s - 0.1) is not PodFate.DELETED
+    assert fate(case, deleted_s) is PodFate.DELETED
+
+
+def test_a_terminating_pod_keeps_its_grace_period_unless_it_was_lost_before() -> None:
+    case = pod("p")
+    case.metadata.deletionTimestamp.seconds = 600
+    assert [fate(case, 599), fate(case, 600)] == [PodFate.STAYS, PodFate.DELETED]
+    assert fate(with_lost_mark(case, "", 0), 4) is PodFate.DELETED
+
+
+def test_a_replacement_that_its_tolerations_put_on_the_dead_node_is_not_replaced_again() -> None:
+    assert fate(pod("p", phase="Pending", operator="Exists", effect="NoSchedule"), 14) is PodFate.STAYS
+    assert fate(pod("p", phase="Pending"), 14) is PodFate.LOST
 
 
 def owned(api_version: str = "apps/v1", kind: str = "ReplicaSet", source: str = "", *, read_only: bool = False) -> Pod:
@@ -389,11 +422,11 @@ def owned(api_version: str = "apps/v1", kind: str = "ReplicaSet", source: str = 
         pytest.param(owned("example.com/v1", "ReplicaSet"), 300, id="operator"),
     ],
 )
-def test_the_default_toleration_of_0_5_0_evicts_only_pods_that_are_replaced_at_once(case: Pod, seconds: int) -> None:
-    assert stays_s(case, lambda pod: True) == seconds
+def test_the_default_toleration_of_0_5_0_gives_up_only_pods_that_are_replaced_at_once(case: Pod, seconds: int) -> None:
+    assert given_up_after_s(case, lambda pod: True) == seconds
     add_default_tolerations(case.spec)
-    assert stays_s(case, lambda pod: True) == seconds
-    assert stays_s(case, lambda pod: False) == 300
+    assert given_up_after_s(case, lambda pod: True) == seconds
+    assert given_up_after_s(case, lambda pod: False) == 300
 
 
 @pytest.mark.parametrize("seconds", [0, 20, 900])
@@ -402,4 +435,4 @@ def test_an_explicit_toleration_decides_for_every_pod(kind: str, seconds: int) -
     case = owned(kind=kind)
     case.spec.tolerations.add(key=UNREACHABLE_TAINT[0], operator="Exists", tolerationSeconds=seconds)
     add_default_tolerations(case.spec)
-    assert stays_s(case, lambda pod: False) == seconds
+    assert given_up_after_s(case, lambda pod: False) == seconds
