@@ -62,6 +62,7 @@ from node.kubelet.api_variables import ApiVariables
 from node.kubelet.container_config import ContainerConfigs
 from node.kubelet.endpoint_removal import EndpointRemoval
 from node.kubelet.eviction import Evictions
+from node.kubelet.pod_objects import PodObjects
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pods import NodePods
 from node.kubelet.service_links import ServiceLinks
@@ -85,7 +86,6 @@ from node.serving.usage_paths import UsagePaths
 from node.stats.collector import NodeStats
 from node.storage.persistent_volumes import PersistentVolumes
 from node.storage.pod_certificates import PodCertificates
-from node.storage.pod_sources import ApiSources
 
 __all__ = ["Agent"]
 
@@ -167,9 +167,11 @@ class Agent:
         if self._network.faults is not None:
             self._network.faults.hide_services = lambda uids: self._names.hide_services(self._pods_with_ips(), uids)
         host_ip = _resolved(config.host_ip)
+        certificates = PodCertificates(self._client, clock, lambda: self._node_uid)
+        self._objects = PodObjects(self._network.view, self._client, clock, certificates.get)
         configs = ContainerConfigs(
             self._layout,
-            ApiSources(self._client, clock, PodCertificates(self._client, clock, lambda: self._node_uid).get),
+            self._objects,
             clock=clock,
             node_name=config.name,
             host_ip=host_ip,
@@ -202,6 +204,7 @@ class Agent:
                 delay_s=lambda: self._network.view.delay_s,
             ).wait,
             isolate=self._network.isolate,
+            next_change=self._objects.next_change,
         )
         self.pods = NodePods(
             self._layout,
@@ -449,7 +452,7 @@ class Agent:
             await run_until_first(
                 _never_ends(session),
                 self.pods.run(),
-                self.pods.refresh_volumes(lambda: self.session.slack_s),
+                self._objects.run(self.pods.workers.keys, self.pods.refresh_volumes, lambda: self.session.slack_s),
                 self._volumes.run(),
                 self._volume_jobs.run(),
                 self._housekeep(),

@@ -8,6 +8,7 @@ import grpc
 
 from controlplane.base.open_streams import OpenStreams, StaleError, StreamKind
 from controlplane.etcd.calls import no_leader, requires_leader
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
 from controlplane.transport.handlers import WrappingInterceptor, respond
 
 __all__ = ["StreamGuard"]
@@ -36,7 +37,10 @@ class StreamGuard(WrappingInterceptor):
 
         async def handle(request: Any, context: Any) -> None:
             try:
-                async with self._streams.guard(kind):
+                # A node leaves a stale replica by itself, and only if another one is up to date.
+                if outlasts := isinstance(request, ViewRequest) and request.outlasts_staleness:
+                    self._streams.check_fresh()
+                async with self._streams.guard(StreamKind.ENDLESS if outlasts else kind):
                     await respond(inner, request, context)
             except StaleError as error:
                 raise no_leader() if requires_leader(context) else error from None

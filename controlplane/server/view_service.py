@@ -14,11 +14,14 @@ from controlplane.api.nodes.lineage import LineageGuard
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.calls import ResourceCalls
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
 from controlplane.store.kv import KVStore
 from controlplane.transport.tls import caller_of
+from controlplane.views.ingress_secrets import IngressSecretVersions
+from controlplane.views.pod_objects import PodObjectIndex
 from controlplane.views.publisher import ViewPublisher
 
 __all__ = ["ViewService"]
@@ -36,7 +39,14 @@ class ViewService:
     """
 
     def __init__(
-        self, informers: SharedInformers, kv: KVStore, lineage: LineageGuard, clock: Clock, *, adapts_pings: bool
+        self,
+        informers: SharedInformers,
+        api: ResourceCalls,
+        kv: KVStore,
+        lineage: LineageGuard,
+        clock: Clock,
+        *,
+        adapts_pings: bool,
     ) -> None:
         self._kv = kv
         self._lineage = lineage
@@ -44,13 +54,27 @@ class ViewService:
         self.followers: dict[object, str] = {}
         informers.of(Namespace).defer()
         self._nodes = informers.of(Node)
-        self._publisher = ViewPublisher(informers.of, clock, lambda: len(self._nodes) if adapts_pings else 0)
+        self._objects = PodObjectIndex(api, informers.of(Pod), lambda: kv.revision, clock)
+        self._secret_versions = IngressSecretVersions(api, informers.of, lambda: kv.revision, clock)
+        self._publisher = ViewPublisher(
+            informers.of,
+            clock,
+            lambda: len(self._nodes) if adapts_pings else 0,
+            serving_objects=self._objects.serving,
+            secret_versions=self._secret_versions.topic,
+        )
         self._has_many_agents = asyncio.Event()
         self._nodes.on_change(self._note_node)
 
     async def run(self) -> None:
         """Publish the views until cancelled."""
-        await run_until_first(self._publisher.run(), self._prepare_for_moves())
+        await run_until_first(
+            self._publisher.run(), self._objects.run(), self._secret_versions.run(), self._prepare_for_moves()
+        )
+
+    def set_stale(self, *, is_stale: bool) -> None:
+        """Tell the nodes whether this replica may lack acknowledged writes."""
+        self._publisher.set_stale(is_stale=is_stale)
 
     def _note_node(self, old: Node | None, new: Node | None) -> None:
         if new is None or self._has_many_agents.is_set() or heartbeat_interval_s(len(self._nodes)) <= NODE_HEARTBEAT_S:

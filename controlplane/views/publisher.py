@@ -2,7 +2,7 @@
 
 An idle publisher sends a change at once. Then it combines changes for a time that grows with the number of followers,
 so that they get 500 updates a second together. Only the pods of a node and their policies never wait, because the pods
-cannot start without them.
+cannot start without them. ConfigMaps and Secrets have their own pace (``pod_objects``).
 
 Invariant: a node that comes from another replica gets nothing until this one has caught up, so no view goes back in
 time.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -26,7 +26,16 @@ from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
-from controlplane.views.contents import KINDS, NODES, OWN_NODE, POLICIES, SHARED_PARTS, own_part_of_node
+from controlplane.views.contents import (
+    INGRESS_SECRETS,
+    KINDS,
+    NODES,
+    OWN_NODE,
+    POD_OBJECTS,
+    POLICIES,
+    SHARED_PARTS,
+    own_part_of_node,
+)
 from controlplane.views.policies import PolicyIndex
 from controlplane.views.topics import Subscription, Topic
 
@@ -39,7 +48,9 @@ _DELAY_S_MAX: Final = 5.0
 _SEND_US: Final = 80
 #: Larger pieces of an update are sent as they are, and not copied for each follower.
 _JOINED_BYTES_MAX: Final = 64 * 1024
+#: The pauses between the checks of a waiting follower grow, because thousands may wait for a replica that is slow.
 _CATCH_UP_STEP_S: Final = 0.05
+_CATCH_UP_STEP_S_MAX: Final = 1.0
 
 
 class ViewPublisher:
@@ -49,6 +60,8 @@ class ViewPublisher:
         cache_of: returns the running informer of a kind. It is called only for the kinds that a follower needs.
         nodes: returns the number of nodes that sets the interval of pings.
         lists_pods: whether nodes get their pods even while the cluster has no NetworkPolicy.
+        serving_objects: ``PodObjectIndex.serving``. None: nodes do not get the objects of their pods.
+        secret_versions: ``IngressSecretVersions.topic``. None: nodes do not get that topic.
     """
 
     def __init__(
@@ -58,7 +71,11 @@ class ViewPublisher:
         nodes: Callable[[], int] = lambda: 0,
         *,
         lists_pods: bool = True,
+        serving_objects: Callable[[str, Subscription], AbstractContextManager[asyncio.Event]] | None = None,
+        secret_versions: Callable[[], Topic] | None = None,
     ) -> None:
+        self._serving_objects = serving_objects
+        self._secret_versions = secret_versions
         self._cache_of = cache_of
         self._clock = clock
         self._nodes = nodes
@@ -75,7 +92,8 @@ class ViewPublisher:
         #: Set at the end of the next round that begins.
         self._next_round = asyncio.Event()
         self._ending = b""
-        self.followers = 0
+        self._subscriptions: set[Subscription] = set()
+        self._is_stale = False
 
     async def run(self) -> None:
         """Publish changes until cancelled."""
@@ -88,6 +106,14 @@ class ViewPublisher:
         self._policy_index()
         await self._synced()
 
+    def set_stale(self, *, is_stale: bool) -> None:
+        """Tell the followers whether the caches may lack acknowledged writes."""
+        if is_stale != self._is_stale:
+            self._is_stale = is_stale
+            self._ending = b""
+            for subscription in self._subscriptions:
+                subscription.queue(b"")
+
     async def follow(self, request: ViewRequest) -> AsyncGenerator[bytes, None]:
         """Yield the encoded ViewUpdates of a node. Resources that this release does not know are left out.
 
@@ -95,6 +121,8 @@ class ViewPublisher:
             StatusError: UNAVAILABLE, because the follower is too slow.
         """
         topics = [self._topic_of(resource) for resource in KINDS if resource in request.resources]
+        if self._secret_versions is not None and INGRESS_SECRETS in request.resources:
+            topics.append(self._secret_versions())
         index = self._policy_index() if POLICIES in request.resources else None
         await self._catch_up(request.revisions)
         woken = asyncio.Event()
@@ -103,6 +131,8 @@ class ViewPublisher:
             stack.enter_context(self._counting(subscription))
             if index is not None:
                 await stack.enter_context(index.serving(request.node_name, subscription)).wait()
+            if self._serving_objects is not None and POD_OBJECTS in request.resources:
+                await stack.enter_context(self._serving_objects(request.node_name, subscription)).wait()
             self._is_due.set()
             await self._next_round.wait()
             await share_loop()
@@ -124,22 +154,23 @@ class ViewPublisher:
 
     @property
     def _delay_s(self) -> float:
-        return min(_DELAY_S_MAX, _DELAY_S_PER_FOLLOWER * self.followers)
+        return min(_DELAY_S_MAX, _DELAY_S_PER_FOLLOWER * len(self._subscriptions))
 
     def _end_of_update(self) -> bytes:
         if not self._ending:
             update = ViewUpdate(is_complete=True, revisions=self._revisions, delay_ms=round(1000 * self._delay_s))
             update.heartbeat_ms = round(1000 * heartbeat_interval_s(self._nodes()))
+            update.is_stale = self._is_stale
             self._ending = update.SerializeToString()
         return self._ending
 
     @contextmanager
     def _counting(self, subscription: Subscription) -> Iterator[None]:
-        self.followers += 1
+        self._subscriptions.add(subscription)
         try:
             yield
         finally:
-            self.followers -= 1
+            self._subscriptions.remove(subscription)
             subscription.close()
 
     @contextmanager
@@ -206,9 +237,11 @@ class ViewPublisher:
 
     async def _catch_up(self, revisions: Mapping[str, int]) -> None:
         await self._synced()
+        pause_s = _CATCH_UP_STEP_S
         for resource, cache in list(self._caches.items()):
             while max(self._revisions[resource], cache.resource_version) < revisions.get(resource, 0):
-                await self._clock.sleep(_CATCH_UP_STEP_S)
+                await self._clock.sleep(pause_s)
+                pause_s = min(2 * pause_s, _CATCH_UP_STEP_S_MAX)
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 

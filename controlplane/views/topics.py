@@ -37,10 +37,16 @@ def _entry(key: str, version: int, data: bytes) -> _Entry:
 
 
 class Topic:
-    """The entries of a topic. A publisher calls :meth:`put` and :meth:`publish`, and a follower :meth:`apply`."""
+    """The entries of a topic. A publisher calls :meth:`put` and :meth:`publish`, and a follower :meth:`apply`.
 
-    def __init__(self, name: str) -> None:
+    Args:
+        sends_differences: whether a change is compressed. That blocks the loop for large entries, and the size of the
+            result tells something about their content.
+    """
+
+    def __init__(self, name: str, *, sends_differences: bool = True) -> None:
         self.name = name
+        self._sends_differences = sends_differences
         self.entries: dict[str, _Entry] = {}
         self.subscriptions: set[Subscription] = set()
         self._checksum = 0
@@ -58,7 +64,7 @@ class Topic:
             self._pending.pop(key, None)
             return
         self._pending[key] = None if data is None else _entry(key, version, data)
-        if data and old and len(old.data) >= _DIFFERENCE_BYTES_MIN:
+        if self._sends_differences and data and old and len(old.data) >= _DIFFERENCE_BYTES_MIN:
             packer = zlib.compressobj(zdict=old.data)
             self._differences[key] = packer.compress(data) + packer.flush()
 

@@ -27,6 +27,7 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.replicas import follow_replicas
 from controlplane.network.policy_gate import PolicyGate
 from controlplane.transport.tls import Reloader, TlsFiles
+from controlplane.views.contents import INGRESS_SECRETS
 from controlplane.views.node_view import NodeView
 from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, answer_agent
 from node.ingress.process import LINGER
@@ -72,6 +73,7 @@ async def _serve(
         client.allow_stale_lists(stale_lists)
         events = EventRecorder(client, "ingress", host=name, clock=clock, rand=rand)
         view = NodeView(client, name, INGRESS_KINDS, clock=clock, rand=rand)
+        view.resources.append(INGRESS_SECRETS)
         if stale_lists and RELAY_VARIABLE not in os.environ:
             view.accept_stale_objects()
         server = IngressServer(
@@ -83,6 +85,7 @@ async def _serve(
             rand=rand,
             silence=silence,
             gate=PolicyGate.of_environment(name),
+            topics=view.topics,
         )
         renewal = [tls.run()] if tls is not None else []
         replicas = [follow_replicas(view, client.pool, clock=clock, rand=rand)] if discover else []

@@ -1,7 +1,8 @@
 """The TLS certificates of Ingresses. Their keys are only in memory.
 
-A node may read Secrets only one by one, so they are read again at intervals. The last good certificate stays in use
-while the API cannot be reached or a Secret is invalid. Names without a certificate get a self-signed one.
+A Secret is read again when the node's view shows another version, and at intervals if the view shows none. The last
+good certificate stays in use while the API cannot be reached or a Secret is invalid. Names without a certificate get a
+self-signed one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import base64
 import json
 import logging
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,6 +21,8 @@ from controlplane.base.pki import Authority
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.views.contents import INGRESS_SECRETS, ObjectName
+from controlplane.views.topics import Topic
 from node.ingress.routes import IngressRoutes, TlsSecret
 from node.runtime.kernel import memfd_create
 
@@ -39,6 +42,8 @@ class _Loaded:
     context: ssl.SSLContext | None = None
     #: The resource version of the Secret in ``context``.
     version: str = ""
+    #: The version that was read last, even if it was invalid. Empty: the Secret did not exist.
+    read_version: str | None = None
     due_s: float = 0.0
 
 
@@ -50,7 +55,8 @@ class IngressCertificates:
         loaded: set when each Secret of the current routes has been read once, even without success.
     """
 
-    def __init__(self, read: ReadSecret, events: EventSink, clock: Clock) -> None:
+    def __init__(self, read: ReadSecret, events: EventSink, clock: Clock, topics: Mapping[str, Topic]) -> None:
+        self._topics = topics
         self._read = read
         self._events = events
         self._clock = clock
@@ -74,22 +80,30 @@ class IngressCertificates:
         while True:
             self._changed.clear()
             for secret, loaded in self._secrets.items():  # follow() replaces the dictionary and never changes it
-                if loaded.due_s <= self._clock.monotonic():
+                newest = self._newest_version(secret)
+                if loaded.due_s <= self._clock.monotonic() if newest is None else newest != loaded.read_version:
                     pause_s = _AGAIN_S if await self._load(secret, loaded) else _RETRY_S
                     loaded.due_s = self._clock.monotonic() + pause_s
             if not self._changed.is_set():
                 self.loaded.set()
             await wait_event(self._changed, self._clock, _RETRY_S)
 
+    def _newest_version(self, secret: TlsSecret) -> str | None:
+        entries = self._topics[INGRESS_SECRETS].entries if INGRESS_SECRETS in self._topics else {}
+        entry = entries.get(ObjectName("secrets", secret.namespace, secret.name).topic)
+        return None if entry is None else entry.data.decode()
+
     async def _load(self, secret: TlsSecret, loaded: _Loaded) -> bool:
         try:
             found = await self._read(secret)
+            loaded.read_version = found.metadata.resourceVersion
             if found.metadata.resourceVersion != loaded.version:
                 data = json.loads(found.fields.text)["data"]
                 loaded.context = _context_of(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
                 loaded.version = found.metadata.resourceVersion
         except NotFoundError:
             loaded.context, loaded.version = None, ""
+            loaded.read_version = ""
             why = "does not exist"
         except ApiError as error:
             log.warning("event=secret-not-read secret=%s/%s reason=%s", secret.namespace, secret.name, error)

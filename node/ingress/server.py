@@ -7,11 +7,12 @@ import logging
 import re
 import socket
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import product
 from string import punctuation
+from types import MappingProxyType
 from typing import Final
 from urllib.parse import quote
 
@@ -35,6 +36,7 @@ from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.views.topics import Topic
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
 from node.ingress.connections import has_clear_framing
@@ -85,6 +87,7 @@ class IngressServer:
         read_secret: reads a Secret with a certificate from the API.
         ports: the ports for HTTP and for HTTPS.
         silence: the machines that do not answer. The caller keeps it up to date.
+        topics: those of the node's view, which tell when a Secret has changed.
     """
 
     def __init__(
@@ -99,6 +102,7 @@ class IngressServer:
         ports: tuple[int, int] = (HTTP_PORT, HTTPS_PORT),
         silence: SilentMachines | None = None,
         gate: PolicyGate = NO_POLICIES,
+        topics: Mapping[str, Topic] = MappingProxyType({}),
     ) -> None:
         silence = silence or SilentMachines()
         self._ports = dict(zip(("http", "https"), ports, strict=True))
@@ -108,7 +112,7 @@ class IngressServer:
         self._changed = asyncio.Event()
         self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
         self._backends = IngressBackends(client, silence, clock=clock, rand=rand)
-        self._certificates = IngressCertificates(read_secret, events, clock)
+        self._certificates = IngressCertificates(read_secret, events, clock, topics)
         self._policies = IngressPolicies(events)
         self._forwarder = IngressForwarder(clock, silence, gate)
         self.metrics = IngressMetrics(clock)

@@ -18,6 +18,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate, ViewUpdate
+from controlplane.views.contents import INGRESS_SECRETS
 from controlplane.views.node_view import NodeView
 
 __all__ = ["INGRESS_KINDS", "RELAY_VARIABLE", "ViewRelay", "relayed_updates"]
@@ -25,7 +26,7 @@ __all__ = ["INGRESS_KINDS", "RELAY_VARIABLE", "ViewRelay", "relayed_updates"]
 #: The environment variable with the number of the server's socket.
 RELAY_VARIABLE: Final = "QD_INGRESS_VIEW_FD"
 INGRESS_KINDS: Final[tuple[Any, ...]] = (Service, EndpointSlice, INGRESSES, INGRESS_CLASSES)
-_TOPICS: Final = frozenset(info_of(kind).resource for kind in INGRESS_KINDS)
+_TOPICS: Final = frozenset({INGRESS_SECRETS, *(info_of(kind).resource for kind in INGRESS_KINDS)})
 #: The link ends if the server has not read this much.
 _UNREAD_BYTES_MAX: Final = 64 * MIB
 _LENGTH_BYTES: Final = 4
@@ -38,6 +39,8 @@ class ViewRelay:
         self._view = view
         self._socket: socket.socket | None = None
         self._unsent = bytearray()
+        if info_of(INGRESSES).resource in view.resources:
+            view.resources.append(INGRESS_SECRETS)
         view.listeners.append(self._pass_on)
 
     def open(self) -> socket.socket:

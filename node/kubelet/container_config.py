@@ -34,7 +34,7 @@ from node.runtime.base import (
     RuntimeFeatures,
 )
 from node.storage.mount_options import saved_restrictions
-from node.storage.pod_sources import NotNowError, PodSources, SharedSources
+from node.storage.pod_sources import NotNowError, PodSources
 from node.storage.shared_memory_volumes import has_shared_memory, make_in_shared_memory
 from node.storage.volumes import PodVolumes, VolumeError
 
@@ -229,10 +229,6 @@ class ContainerConfigs:
         secrets = [await self._sources.secret(pod, one.name) for one in pod.spec.imagePullSecrets]
         keys = (".dockerconfigjson", ".dockercfg")
         return [secret.data[key] for secret in secrets if secret is not None for key in keys if key in secret.data]
-
-    def new_round(self) -> SharedSources:
-        """Return cached sources for :meth:`refresh`, for use with many pods in quick succession."""
-        return SharedSources(self._sources)
 
     async def refresh(self, pod: Pod, ip: str, sources: PodSources) -> None:
         """Update the volumes of a running pod. Raises OSError."""

@@ -18,7 +18,7 @@ from node.kubelet.container_config import ContainerConfigs
 from node.kubelet.hooks import HttpGetter
 from node.kubelet.pod_status import ContainerView, usual_waiting_reason
 from node.kubelet.probes import Prober
-from node.rules.environment import ContainerConfigError
+from node.rules.environment import ContainerConfigError, MissingDataError
 from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerRuntimeError, ImageError, Runtime
 from node.runtime.log_watcher import LogWatcher
 from node.storage.volumes import VolumeError
@@ -58,6 +58,8 @@ class WorkerDeps:
     leave_endpoints: Callable[[Pod, float], Awaitable[None]] | None = None
     #: Applies the NetworkPolicies of a pod with this address, and returns why it may not start yet.
     isolate: Callable[[Pod, str], Awaitable[str]] | None = None
+    #: ``PodObjects.next_change``.
+    next_change: Callable[[Pod], asyncio.Event | None] = lambda _pod: None
 
 
 @dataclass(slots=True)
@@ -142,13 +144,14 @@ class PodScope:
         """
         said = ""
         while True:
-            pulled = ""
+            pulled, lacks_data = "", False
+            next_change = self.deps.next_change(self.pod)
             try:
                 await step()
-            except VolumeError as error:
-                reason, message = _NO_VOLUME, str(error)
             except ContainerConfigError as error:
-                reason, message = "CreateContainerConfigError", str(error)
+                reason = _NO_VOLUME if isinstance(error, VolumeError) else "CreateContainerConfigError"
+                message = str(error)
+                lacks_data = isinstance(error.__cause__ or error, MissingDataError)
             except ContainerRuntimeError as error:
                 reason, message = error.reason, str(error)
                 pulled = error.image if isinstance(error, ImageError) else ""
@@ -172,4 +175,7 @@ class PodScope:
                 else:
                     self.event("Warning", "Failed", f"Error: {reason}: {message}")
                 self.changed()
-            await self.deps.clock.sleep(_CONFIG_RETRY_S)
+            if lacks_data and next_change is not None:
+                await next_change.wait()
+            else:
+                await self.deps.clock.sleep(_CONFIG_RETRY_S)

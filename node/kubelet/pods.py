@@ -15,7 +15,6 @@ from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import StatusError
-from controlplane.base.failure_timings import refresh_interval_s
 from controlplane.kube.objects import pod_is_finished
 from controlplane.kube.sysctls import unsafe_sysctls
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
@@ -36,6 +35,7 @@ from node.storage.device_volumes import release_devices
 from node.storage.leftovers import release_storage
 from node.storage.memory_volumes import release_memory
 from node.storage.nfs_volumes import release_nfs
+from node.storage.pod_sources import PodSources
 from node.storage.shared_memory_volumes import release_shared_memory
 from node.storage.volumes import oversized
 
@@ -44,8 +44,6 @@ __all__ = ["NodePods"]
 log = logging.getLogger("quarterdeck.pods")
 
 _RETRY_S: Final = 1.0
-#: The pause between two pods in an update of all volumes.
-_REFRESH_NEXT_S: Final = 0.05
 #: The unmount of a slow disk continues in its thread after this time, so that it does not delay the other pods.
 _UNMOUNT_S: Final = 1.0
 _EVICTION_GRACE_S: Final = 1.0
@@ -339,19 +337,14 @@ class NodePods:
         )
         return True
 
-    async def refresh_volumes(self, slack_s: Callable[[], float] = lambda: 0.0) -> None:
-        """Update ConfigMaps, Secrets and tokens in the volumes of running pods, until this call is cancelled.
-        ``slack_s`` returns the slack of the agent's heartbeats."""
-        while True:
-            await self._deps.clock.sleep(refresh_interval_s(slack_s()))
-            sources = self._deps.configs.new_round()
-            for worker in list(self.workers.values()):
-                if worker.running and not worker.observed.stopping:
-                    try:
-                        await self._deps.configs.refresh(worker.pod, worker.ip, sources)
-                    except OSError as error:
-                        log.warning("volumes of the pod not updated pod=%s why=%s", worker.uid, error)
-                    await self._deps.clock.sleep(_REFRESH_NEXT_S)
+    async def refresh_volumes(self, uid: str, sources: PodSources) -> None:
+        """Update ConfigMaps, Secrets and tokens in the volumes of a pod, unless it is ending or has ended."""
+        worker = self.workers.get(uid)
+        if worker is not None and worker.phase not in _OVER and not worker.observed.stopping:
+            try:
+                await self._deps.configs.refresh(worker.pod, worker.ip, sources)
+            except OSError as error:
+                log.warning("volumes of the pod not updated pod=%s why=%s", uid, error)
 
     # -- inside --------------------------------------------------------------------------------------------------
 

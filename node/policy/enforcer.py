@@ -28,7 +28,7 @@ from controlplane.network.isolation import IsolatedPods, isolate_pods
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate
-from controlplane.views.contents import KINDS, OWN_NODE
+from controlplane.views.contents import CARRIED, KINDS, OWN_NODE
 from controlplane.views.node_view import NodeView
 from controlplane.views.policies import OWN_PODS, POLICY_PREFIX
 from controlplane.views.topics import Topic
@@ -174,7 +174,8 @@ class PolicyEnforcer:
             log.warning("event=policy_file_kept reason=%s", error)
 
     def _view_changed(self, updates: Sequence[TopicUpdate]) -> None:
-        if not self.enforced.is_set() or any(one.name not in KINDS and one.name != OWN_NODE for one in updates):
+        names = {one.name for one in updates} - {*KINDS, OWN_NODE}
+        if not self.enforced.is_set() or any(not name.startswith(CARRIED) for name in names):
             self._changed.set()
         updated, self._updated = self._updated, asyncio.Event()
         updated.set()

@@ -33,6 +33,8 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 __all__ = [
     "ContainerConfigError",
     "LocalPodInfo",
+    "MissingDataError",
+    "MissingError",
     "build_env",
     "config_maps_of",
     "expand",
@@ -56,6 +58,14 @@ _KEYED_PATH = re.compile(r"metadata\.(labels|annotations)\['([^']+)'\]")
 class ContainerConfigError(QuarterdeckError):
     """The configuration of a container cannot be created now. A later attempt may succeed. The reason in the pod's
     status is CreateContainerConfigError."""
+
+
+class MissingError(ContainerConfigError):
+    """An object that a pod needs does not exist."""
+
+
+class MissingDataError(MissingError):
+    """A ConfigMap, a Secret or one of their keys does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +154,7 @@ def build_env(
         kind, found = _referred(reference, config_maps, secrets)
         if found is None:
             if not reference.optional:
-                raise ContainerConfigError(f'{kind.lower()} "{reference.localObjectReference.name}" not found')
+                raise MissingDataError(f'{kind.lower()} "{reference.localObjectReference.name}" not found')
             continue
         data: Mapping[str, str | bytes] = found.data
         env.update((source.prefix + key, _text(data[key])) for key in sorted(data))
@@ -210,8 +220,8 @@ def _resolve(
         if reference.optional:
             return None
         if found is None:
-            raise ContainerConfigError(f'{kind.lower()} "{wanted}" not found')
-        raise ContainerConfigError(f"couldn't find key {reference.key} in {kind} {pod.metadata.namespace}/{wanted}")
+            raise MissingDataError(f'{kind.lower()} "{wanted}" not found')
+        raise MissingDataError(f"couldn't find key {reference.key} in {kind} {pod.metadata.namespace}/{wanted}")
     raise ContainerConfigError(f"env {name!r}: this source is not supported by this node's agent")
 
 

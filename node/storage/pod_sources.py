@@ -37,11 +37,14 @@ __all__ = [
     "ApiSources",
     "BoundVolume",
     "Credential",
+    "GetCertificate",
     "NotNowError",
     "PodSources",
     "SharedSources",
     "SourceClient",
     "TrustBundle",
+    "secret_in",
+    "trust_bundle_in",
 ]
 
 #: A token is renewed after this share of its lifetime.
@@ -77,10 +80,11 @@ class BoundVolume:
 
 @dataclass(frozen=True, slots=True)
 class TrustBundle:
-    """The labels of a ClusterTrustBundle, and its certificates in PEM."""
+    """The labels of a ClusterTrustBundle, its certificates in PEM, and its signer."""
 
     labels: Mapping[str, str]
     pem: str
+    signer: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,22 +162,18 @@ class ApiSources:
         self._tokens: dict[tuple[str, str, int], _Token] = {}
 
     async def config_map(self, pod: Pod, name: str) -> ConfigMap | None:
-        found = await self._read("configmaps", pod, name)
+        found = await self.read("configmaps", pod, name)
         return None if found is None else found.config_map
 
     async def secret(self, pod: Pod, name: str) -> Secret | None:
-        found = await self._read("secrets", pod, name)
-        if found is None:
-            return None
-        values = json.loads(found.unstructured.fields.text or b"{}")
-        return Secret(data={key: base64.b64decode(value) for key, value in (values.get("data") or {}).items()})
+        return secret_in(await self.read("secrets", pod, name))
 
     async def volume(self, pod: Pod, claim: str) -> BoundVolume | None:
-        found = await self._read("persistentvolumeclaims", pod, claim, local=False)
+        found = await self.read("persistentvolumeclaims", pod, claim, local=False)
         name = _spec_of(found).get("volumeName")
         if found is None or not name:
             return None
-        stored = await self._read("persistentvolumes", pod, name, local=False)
+        stored = await self.read("persistentvolumes", pod, name, local=False)
         volume = None if stored is None else read(stored.unstructured, PersistentVolume)
         # A user can write any volume name into a claim, so check that the volume belongs to the claim.
         if volume is None or volume.spec.claimRef.uid != found.unstructured.metadata.uid:
@@ -195,14 +195,14 @@ class ApiSources:
         return replace(bound, handle=source.csi.volumeHandle)
 
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
-        found = await self._read("runtimeclasses", pod, name)
+        found = await self.read("runtimeclasses", pod, name)
         return None if found is None else str(_fields_of(found).get("handler", ""))
 
     async def trust_bundles(self, pod: Pod, *, name: str = "", signer: str = "") -> list[TrustBundle]:
         kind = info_of(ClusterTrustBundle)
         if name:
-            found = await self._read(kind.resource, pod, name)
-            return [] if found is None else [_trust_bundle(found.unstructured)]
+            found = await self.read(kind.resource, pod, name)
+            return [] if found is None else [trust_bundle_in(found.unstructured)]
         bundles: list[TrustBundle] = []
         token, selector = "", f"spec.signerName={signer}"
         while True:
@@ -212,7 +212,7 @@ class ApiSources:
                 )
             except ApiError as error:
                 raise NotNowError(f"cannot read the ClusterTrustBundles of signer {signer} now: {error}") from error
-            bundles += map(_trust_bundle, page.items)
+            bundles += map(trust_bundle_in, page.items)
             if not (token := page.continue_token):
                 return bundles
 
@@ -221,7 +221,7 @@ class ApiSources:
             raise ContainerConfigError("this node requests no certificates")
         return await self._certificates(pod, source, wanted)
 
-    async def _read(self, resource: str, pod: Pod, name: str, *, local: bool = True) -> api_pb2.Object | None:
+    async def read(self, resource: str, pod: Pod, name: str, *, local: bool = True) -> api_pb2.Object | None:
         """Read an object. If ``local``, first read without a quorum, which also works during an outage. Such a read may
         return outdated data. If it does not find the object, read with a quorum."""
         namespace, for_pod = pod.metadata.namespace, pod.metadata.name
@@ -271,9 +271,15 @@ def _fields_of(found: api_pb2.Object | None) -> dict[str, Any]:
     return values
 
 
-def _trust_bundle(found: api_pb2.Unstructured) -> TrustBundle:
+def secret_in(found: api_pb2.Object | None) -> Secret | None:
+    if found is None:
+        return None
+    return Secret(data={key: base64.b64decode(value) for key, value in (_fields_of(found).get("data") or {}).items()})
+
+
+def trust_bundle_in(found: api_pb2.Unstructured) -> TrustBundle:
     spec = _spec_of(api_pb2.Object(unstructured=found))
-    return TrustBundle(dict(found.metadata.labels), str(spec.get("trustBundle", "")))
+    return TrustBundle(dict(found.metadata.labels), str(spec.get("trustBundle", "")), str(spec.get("signerName", "")))
 
 
 def _spec_of(found: api_pb2.Object | None) -> dict[str, Any]:

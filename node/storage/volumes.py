@@ -53,6 +53,8 @@ from node.layout import Layout, UnsafeNameError
 from node.rules.environment import (
     ContainerConfigError,
     LocalPodInfo,
+    MissingDataError,
+    MissingError,
     expand,
     field_value,
     file_variables,
@@ -111,10 +113,6 @@ class _File:
 
 class VolumeError(ContainerConfigError):
     """A volume of the pod cannot be created now. The pod gets the event FailedMount."""
-
-
-class _MissingError(ContainerConfigError):
-    """An object or a key does not exist."""
 
 
 class PodVolumes:
@@ -215,7 +213,7 @@ class PodVolumes:
         try:
             async with asyncio.timeout(_ASK_S if written else None):
                 files = await self._files(pod, volume, facts, self._sources, patient=not written)
-        except (NotNowError, TimeoutError, _MissingError) as error:
+        except (NotNowError, TimeoutError, MissingError) as error:
             if not written:
                 raise
             log.warning("event=volume_not_updated pod=%s volume=%s why=%r", pod.metadata.name, volume.name, error)
@@ -299,7 +297,7 @@ class PodVolumes:
                 try:
                     found |= await _projected(pod, f"{volume.name}/{index}", source, default_mode, facts, objects)
                     break
-                except _MissingError:
+                except MissingError:
                     if left:
                         await self._clock.sleep(_GIVEN_TRY_S)
                     elif not may_lack:
@@ -338,7 +336,7 @@ async def _projected(
         token = await objects.token(pod, source.serviceAccountToken)
         if token is None:
             account = pod.spec.serviceAccountName or "default"
-            raise _MissingError(f'serviceaccount "{account}" not found')
+            raise MissingError(f'serviceaccount "{account}" not found')
         path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
         # A container that starts as root may drop to any user, unless fsGroup names its group. The pod's directory
         # keeps the host's users out.
@@ -390,7 +388,7 @@ async def _trust_anchors(pod: Pod, source: ClusterTrustBundleProjection, objects
         bundles = [one for one in of_signer if matches(one.labels)]
         missing = f"no ClusterTrustBundle of signer {source.signerName} matches the label selector"
     if not bundles and not source.optional:
-        raise _MissingError(missing)
+        raise MissingError(missing)
     anchors = {anchor for bundle in bundles for anchor in _CERTIFICATE.findall(bundle.pem)}
     return "".join(f"{anchor}\n" for anchor in sorted(anchors)).encode()
 
@@ -451,14 +449,14 @@ def _keys(
     """Yield the files for the keys of an object."""
     if content is None:
         if not source.optional:
-            raise _MissingError(f'{kind.lower()} "{name}" not found')
+            raise MissingDataError(f'{kind.lower()} "{name}" not found')
         return
     for item in source.items or [KeyToPath(key=key, path=key) for key in content]:
         if item.key in content:
             mode = item.mode if item.HasField("mode") else default_mode
             yield _inside(item.path, "items.path"), _File(content[item.key], mode)
         elif not source.optional:
-            raise _MissingError(f"{kind} {name} has no key {item.key!r}")
+            raise MissingDataError(f"{kind} {name} has no key {item.key!r}")
 
 
 def _fields(

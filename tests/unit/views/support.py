@@ -41,7 +41,7 @@ class ViewReplica:
             informers.of(kind)
         guard = LineageGuard(self._cluster.api, self._cluster.kv, clock)
         views, self._server = (
-            ViewService(informers, self._cluster.kv, guard, clock, adapts_pings=True),
+            ViewService(informers, self._cluster.api, self._cluster.kv, guard, clock, adapts_pings=True),
             grpc_server.new_server(),
         )
         service.add_services(self._server, self._cluster.api)

@@ -7,10 +7,13 @@ import asyncio
 
 import pytest
 
+from controlplane.base.rand import SeededRand
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.views.node_view import NodeView
 from node import metrics
 from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.pod_objects import PodObjects
 from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
 
@@ -148,7 +151,9 @@ async def test_volumes_of_running_pods_are_kept_up_to_date(machine: Machine, mon
 
     monkeypatch.setattr(ContainerConfigs, "refresh", refresh)
     await machine.assigned(make_pod("a"), make_pod("b"))
-    keeping = asyncio.get_running_loop().create_task(machine.pods.refresh_volumes())
+    view = NodeView(None, "node", [], clock=machine.clock, rand=SeededRand(1))
+    updates = PodObjects(view, None, machine.clock).run(machine.pods.workers.keys, machine.pods.refresh_volumes, float)
+    keeping = asyncio.create_task(updates)
     await machine.clock.run_for(12)
     keeping.cancel()
     assert sorted(refreshed) == ["a", "a", "b", "b"]

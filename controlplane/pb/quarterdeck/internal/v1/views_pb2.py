@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n3controlplane/pb/quarterdeck/internal/v1/views.proto\x12\x17quarterdeck.internal.v1\"\xcd\x02\n\x0bViewRequest\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x11\n\tresources\x18\x02 \x03(\t\x12<\n\x04held\x18\x03 \x03(\x0b\x32..quarterdeck.internal.v1.ViewRequest.HeldEntry\x12\x46\n\trevisions\x18\x04 \x03(\x0b\x32\x33.quarterdeck.internal.v1.ViewRequest.RevisionsEntry\x12\x0f\n\x07lineage\x18\x05 \x01(\t\x1aO\n\tHeldEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".quarterdeck.internal.v1.HeldTopic:\x02\x38\x01\x1a\x30\n\x0eRevisionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\".\n\tHeldTopic\x12\x10\n\x08\x63hecksum\x18\x01 \x01(\x06\x12\x0f\n\x07version\x18\x02 \x01(\x03\"\xf8\x01\n\nViewUpdate\x12\x34\n\x06topics\x18\x01 \x03(\x0b\x32$.quarterdeck.internal.v1.TopicUpdate\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\x12\x45\n\trevisions\x18\x03 \x03(\x0b\x32\x32.quarterdeck.internal.v1.ViewUpdate.RevisionsEntry\x12\x10\n\x08\x64\x65lay_ms\x18\x04 \x01(\r\x12\x14\n\x0cheartbeat_ms\x18\x05 \x01(\r\x1a\x30\n\x0eRevisionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xa8\x01\n\x0bTopicUpdate\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x34\n\x07\x65ntries\x18\x02 \x03(\x0b\x32#.quarterdeck.internal.v1.TopicEntry\x12\x0f\n\x07removed\x18\x03 \x03(\t\x12\x10\n\x08is_whole\x18\x04 \x01(\x08\x12\x0c\n\x04kept\x18\x05 \x03(\t\x12\x10\n\x08\x63hecksum\x18\x06 \x01(\x06\x12\x12\n\nis_dropped\x18\x07 \x01(\x08\"O\n\nTopicEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\x15\n\ris_difference\x18\x04 \x01(\x08\x32^\n\x05Views\x12U\n\x06\x46ollow\x12$.quarterdeck.internal.v1.ViewRequest\x1a#.quarterdeck.internal.v1.ViewUpdate0\x01\x42\x65\n\x1aquarterdeck.pb.internal.v1B\nViewsProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n3controlplane/pb/quarterdeck/internal/v1/views.proto\x12\x17quarterdeck.internal.v1\"\xe9\x02\n\x0bViewRequest\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x11\n\tresources\x18\x02 \x03(\t\x12<\n\x04held\x18\x03 \x03(\x0b\x32..quarterdeck.internal.v1.ViewRequest.HeldEntry\x12\x46\n\trevisions\x18\x04 \x03(\x0b\x32\x33.quarterdeck.internal.v1.ViewRequest.RevisionsEntry\x12\x0f\n\x07lineage\x18\x05 \x01(\t\x12\x1a\n\x12outlasts_staleness\x18\x06 \x01(\x08\x1aO\n\tHeldEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".quarterdeck.internal.v1.HeldTopic:\x02\x38\x01\x1a\x30\n\x0eRevisionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\".\n\tHeldTopic\x12\x10\n\x08\x63hecksum\x18\x01 \x01(\x06\x12\x0f\n\x07version\x18\x02 \x01(\x03\"\x8a\x02\n\nViewUpdate\x12\x34\n\x06topics\x18\x01 \x03(\x0b\x32$.quarterdeck.internal.v1.TopicUpdate\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\x12\x45\n\trevisions\x18\x03 \x03(\x0b\x32\x32.quarterdeck.internal.v1.ViewUpdate.RevisionsEntry\x12\x10\n\x08\x64\x65lay_ms\x18\x04 \x01(\r\x12\x14\n\x0cheartbeat_ms\x18\x05 \x01(\r\x12\x10\n\x08is_stale\x18\x06 \x01(\x08\x1a\x30\n\x0eRevisionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xa8\x01\n\x0bTopicUpdate\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x34\n\x07\x65ntries\x18\x02 \x03(\x0b\x32#.quarterdeck.internal.v1.TopicEntry\x12\x0f\n\x07removed\x18\x03 \x03(\t\x12\x10\n\x08is_whole\x18\x04 \x01(\x08\x12\x0c\n\x04kept\x18\x05 \x03(\t\x12\x10\n\x08\x63hecksum\x18\x06 \x01(\x06\x12\x12\n\nis_dropped\x18\x07 \x01(\x08\"O\n\nTopicEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\x15\n\ris_difference\x18\x04 \x01(\x08\x32^\n\x05Views\x12U\n\x06\x46ollow\x12$.quarterdeck.internal.v1.ViewRequest\x1a#.quarterdeck.internal.v1.ViewUpdate0\x01\x42\x65\n\x1aquarterdeck.pb.internal.v1B\nViewsProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,21 +39,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VIEWUPDATE_REVISIONSENTRY']._loaded_options = None
   _globals['_VIEWUPDATE_REVISIONSENTRY']._serialized_options = b'8\001'
   _globals['_VIEWREQUEST']._serialized_start=81
-  _globals['_VIEWREQUEST']._serialized_end=414
-  _globals['_VIEWREQUEST_HELDENTRY']._serialized_start=285
-  _globals['_VIEWREQUEST_HELDENTRY']._serialized_end=364
-  _globals['_VIEWREQUEST_REVISIONSENTRY']._serialized_start=366
-  _globals['_VIEWREQUEST_REVISIONSENTRY']._serialized_end=414
-  _globals['_HELDTOPIC']._serialized_start=416
-  _globals['_HELDTOPIC']._serialized_end=462
-  _globals['_VIEWUPDATE']._serialized_start=465
-  _globals['_VIEWUPDATE']._serialized_end=713
-  _globals['_VIEWUPDATE_REVISIONSENTRY']._serialized_start=366
-  _globals['_VIEWUPDATE_REVISIONSENTRY']._serialized_end=414
-  _globals['_TOPICUPDATE']._serialized_start=716
-  _globals['_TOPICUPDATE']._serialized_end=884
-  _globals['_TOPICENTRY']._serialized_start=886
-  _globals['_TOPICENTRY']._serialized_end=965
-  _globals['_VIEWS']._serialized_start=967
-  _globals['_VIEWS']._serialized_end=1061
+  _globals['_VIEWREQUEST']._serialized_end=442
+  _globals['_VIEWREQUEST_HELDENTRY']._serialized_start=313
+  _globals['_VIEWREQUEST_HELDENTRY']._serialized_end=392
+  _globals['_VIEWREQUEST_REVISIONSENTRY']._serialized_start=394
+  _globals['_VIEWREQUEST_REVISIONSENTRY']._serialized_end=442
+  _globals['_HELDTOPIC']._serialized_start=444
+  _globals['_HELDTOPIC']._serialized_end=490
+  _globals['_VIEWUPDATE']._serialized_start=493
+  _globals['_VIEWUPDATE']._serialized_end=759
+  _globals['_VIEWUPDATE_REVISIONSENTRY']._serialized_start=394
+  _globals['_VIEWUPDATE_REVISIONSENTRY']._serialized_end=442
+  _globals['_TOPICUPDATE']._serialized_start=762
+  _globals['_TOPICUPDATE']._serialized_end=930
+  _globals['_TOPICENTRY']._serialized_start=932
+  _globals['_TOPICENTRY']._serialized_end=1011
+  _globals['_VIEWS']._serialized_start=1013
+  _globals['_VIEWS']._serialized_end=1107
 # @@protoc_insertion_point(module_scope)
