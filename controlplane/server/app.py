@@ -245,8 +245,9 @@ class App:
         self._make_caches()
         self._make_sessions(self.agents if agents is None else None)
         self._views = ViewService(
-            self.informers, self.kv, self.sessions.lineage, self._clock, adapts_pings=config.node_heartbeat_ms is None
-        )
+            self.informers, self.api, self.kv, self.sessions.lineage, self._clock,
+            adapts_pings=config.node_heartbeat_ms is None,
+        )  # fmt: skip
         self._make_reports()
         self._make_client_port()
         self._leader = LeaderWork(config.name, self.backend, self.kv, self.api, stand_in, clock)
@@ -878,6 +879,7 @@ class App:
         await self._update_health()
         if stale and isinstance(self._server, H2Server):
             self._server.send_http_clients_away()
+        self._views.set_stale(is_stale=bool(stale))
         await self._streams.set_stale(stale)
 
     async def _update_health(self) -> None:
