@@ -40,12 +40,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
 SYSTEM := $(shell uname -s)
-LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage release-check rotation,$(MAKECMDGOALS))
+LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale overload dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage release-check rotation,$(MAKECMDGOALS))
 ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale overload dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -64,7 +64,7 @@ $(VENV)/.dev: requirements/dev.txt $(VENV)/.runtime
 	@touch $@
 
 ifeq ($(NATIVE),on)
-cluster demo chaos soak scale dr-drill: native
+cluster demo chaos soak scale overload dr-drill: native
 else ifneq ($(NATIVE),auto)
 export QD_NATIVE := off
 endif
@@ -172,6 +172,10 @@ scale: setup ## Fill a cluster with simulated nodes and pods, and kill its leade
 ## STORE=embedded|etcd     keep the state in the replicas, or in etcd 3.7 (needs Go)
 ## SCALE=--help            more options
 	@$(BIN)/python -m tools.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,STORE,--store $(STORE)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
+
+overload: setup ## Throttle the replicas, and time their recovery from five triggers (root); takes ONLY, REPEAT
+## OVERLOAD=--help         more options
+	@$(BIN)/python -m tools.bench.overload $(ONLY:%=--only %) $(REPEAT:%=--repeat %) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(OVERLOAD)
 
 dr-drill: setup-dev ## Rehearse disasters and time each recovery; about 22 minutes
 ## DRILL=--help            options

@@ -278,14 +278,17 @@ def _soak(name: str, options: str, seed: int) -> None:
 
 
 @_without_tracebacks()
-def _scale() -> None:
+def _judged(*words: str) -> None:
+    """Run a goal of make that prints a verdict."""
     with tempfile.NamedTemporaryFile("r") as output:
         try:
-            command = 'make --no-print-directory scale NODES=1000 PODS=10000 NATIVE=on | tee -i "$0"'
+            command = f'make --no-print-directory {shlex.join(words)} NATIVE=on | tee -i "$0"'
             _run("bash", "-o", "pipefail", "-c", command, output.name)
         except subprocess.CalledProcessError as error:
             text = output.read()
-            missed = "; ".join(re.findall(r"^  FAIL  (.*)", text, re.MULTILINE)) or "make scale has failed"
+            if text.endswith("verdict: INCONCLUSIVE\n"):
+                raise StepError(Outcome.NO_VERDICT, "the cluster was not stable before a trigger") from error
+            missed = "; ".join(re.findall(r"^  FAIL  (.*)", text, re.MULTILINE)) or f"make {words[0]} has failed"
             raise StepError(Outcome.SLOW if _ONLY_SLOW.search(text) else Outcome.FAILED, missed) from error
 
 
@@ -393,7 +396,8 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
     "e2e": _blocking(_make, "e2e"),
     "mutations": _rotating(_make, "mutations"),
     "dr-drill/beside-etcd": _rotating(_drill, "--without-data"),
-    "scale": _rotating(_scale),
+    "scale": _rotating(_judged, "scale", "NODES=1000", "PODS=10000"),
+    "overload": _rotating(_judged, "overload"),
     "owner": _rotating(_soak, "owner", "--owner --trials 3 --hours 2", is_seeded=True),
     "real-host": _rotating(_pytest, "-m", "long", _HOST_TESTS),
     "conformance": _rotating(_make, "conformance"),

@@ -1,8 +1,9 @@
 """`make bench`: compare Quarterdeck with etcd 3.7 and with Kubernetes' control plane on this machine.
 
-Without options, this measures the benchmark page, except `scale` and `etcd-*`, in about 45 minutes. Each case starts
-its own clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
-sections stay. The cases from `steady` on are for developers: they run only with --only, and are only printed.
+Without options, this measures the benchmark page, except `overload`, `scale` and `etcd-*`, in about 45 minutes. Each
+case starts its own clusters, and has a time limit. With --out, a finished case replaces its own section of that page,
+and the other sections stay. The cases from `steady` on are for developers: they run only with --only, and are only
+printed.
 
 With --release, an earlier release of Quarterdeck is the competitor. Both sides run compiled modules, or both run
 interpreted ones. That comparison is only printed.
@@ -16,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import signal
 import sys
 import tempfile
 import time
@@ -52,7 +52,7 @@ from tools.bench.go_programs import (
 )
 from tools.bench.kwok import find_kwok
 from tools.bench.page import BY_DEFAULT, SECTIONS
-from tools.bench.peers import OURS, PEER, RELEASE
+from tools.bench.peers import OURS, PEER, RELEASE, cancel_at_signals
 from tools.bench.release import prepare_release
 
 #: Earlier names of cases.
@@ -70,6 +70,8 @@ _QUICK: Final = BenchSettings(
     kubelets=50,
     idle_observed_s=10.0,
     disk_observed_s=10.0,
+    overload_nodes=10,
+    overload_s=60.0,
     growth=0.05,
     database_gb=(0.05,),
 )
@@ -90,6 +92,8 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
               help=f"Keys of the case sizes; repeatable. Default: {' and '.join(map(str, _FULL.sizes))}.")  # fmt: skip
 @click.option("--kubelets", type=click.IntRange(1, 10_000),
               help=f"Nodes of the cases kubelets and scale. Default: {_FULL.kubelets}.")  # fmt: skip
+@click.option("--overload-timeout", type=click.FloatRange(1.0), metavar="SECONDS",
+              help=f"Time limit of a trial of the case overload. Default: {_FULL.overload_s:g}.")  # fmt: skip
 @click.option("--database-gb", multiple=True, type=click.FloatRange(0.02),
               help="A size for the case database-pause; repeatable. Default: 1 and 10.")  # fmt: skip
 @click.option("--file-system", multiple=True, type=click.Choice(_FULL.file_systems),
@@ -118,6 +122,7 @@ def main(
     seconds: float | None,
     keys: tuple[int, ...],
     kubelets: int | None,
+    overload_timeout: float | None,
     database_gb: tuple[float, ...],
     file_system: tuple[str, ...],
     budget: float | None,
@@ -136,6 +141,7 @@ def main(
         base, rounds=rounds or base.rounds, trials=trials or base.trials, seconds=seconds or base.seconds,
         sizes=keys or base.sizes, database_gb=database_gb or base.database_gb,
         file_systems=file_system or base.file_systems, kubelets=kubelets or base.kubelets, sides=sides,
+        overload_s=overload_timeout or base.overload_s,
     )  # fmt: skip
     out = None if quick or PEER not in sides else out
     try:
@@ -210,11 +216,7 @@ async def _measure(
     names: Sequence[str], first: BenchContext, publish: Callable[[str, BenchContext], None]
 ) -> dict[str, str]:
     """Run each case with a new context, and publish it at once. Return the reason for each case that has failed."""
-    task = asyncio.current_task()
-    assert task is not None
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        # A second signal must not interrupt the removal of the clusters.
-        asyncio.get_running_loop().add_signal_handler(signum, lambda: task.cancelling() or task.cancel())
+    cancel_at_signals()
     failures = {}
     for name in names:
         context = replace(first)

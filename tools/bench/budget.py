@@ -35,6 +35,7 @@ class BenchSettings:
         node_steps: numbers of nodes of the case ``nodes``.
         kubelets: the number of nodes in the cases ``kubelets`` and ``scale``.
         idle_observed_s, disk_observed_s: the observed times of the cases ``idle`` and ``disk-writes``.
+        overload_nodes, overload_s: the size of the case ``overload``, and the time limit of each of its trials.
         growth: factor for the sizes of the case ``growth``.
         database_gb, file_systems: the databases of the case ``database-pause``.
     """
@@ -49,6 +50,8 @@ class BenchSettings:
     kubelets: int = 1_000
     idle_observed_s: float = 20.0
     disk_observed_s: float = 360.0
+    overload_nodes: int = 100
+    overload_s: float = 600.0
     growth: float = 1.0
     database_gb: tuple[float, ...] = (1, 10)
     file_systems: tuple[str, ...] = ("ext4", "xfs", "btrfs")
@@ -92,6 +95,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
     "volumes": lambda s: [55.0] * s.rounds,
     "scale": lambda s: [60 + s.kubelets / 5] * s.rounds,
+    "overload": lambda s: [240.0, *[s.overload_s / 2] * (5 * s.trials)] * len(s.sides),
     "database-pause": lambda s: [30 + gb * (12 + 8 * s.rounds) for gb in s.database_gb for _ in s.file_systems],
     "steady": _loads(3, 1.0),
     "mixed": _loads(1, 2.0),

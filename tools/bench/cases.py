@@ -20,6 +20,7 @@ from tools.bench.figures import percentile
 from tools.bench.growth import growth
 from tools.bench.idle import idle, idle_disk_writes, idle_kubelets
 from tools.bench.non_voting import non_voting, replicas_on_etcd
+from tools.bench.overload.case import overload
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.restarts import restarts
 from tools.bench.scale import large_cluster
@@ -179,6 +180,7 @@ CASES: Final[Mapping[str, _Case]] = {
     "etcd-pods": partial(large.pods, on_etcd=True),
     "etcd-replicas": replicas_on_etcd,
     "scale": large_cluster,
+    "overload": overload,
     "nodes": large.nodes,
     "kubelets": idle_kubelets,
     "disk-writes": idle_disk_writes,
@@ -188,7 +190,7 @@ CASES: Final[Mapping[str, _Case]] = {
 WITHOUT_ETCD: Final = frozenset(
     {"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets", "disk-writes", "scale"}
 )
-WITH_KUBERNETES: Final = frozenset({"api", "pods", "etcd-pods", "idle", "envtest", "nodes"})
+WITH_KUBERNETES: Final = frozenset({"api", "pods", "etcd-pods", "idle", "envtest", "nodes", "overload"})
 WITH_KWOK: Final = frozenset({"pods", "etcd-pods", "nodes"})
 #: The cases that can compare with an earlier release.
 WITH_RELEASE: Final = frozenset(CASES) - {

@@ -105,6 +105,17 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "pods start. [Performance](../internals/performance.md#how-to-measure) explains the limits.",
         ("Quarterdeck", "limit"),
     ),
+    "overload": PageSection(
+        "Overload",
+        "Both control planes run the [overload experiment](../operating/chaos.md#overload) with 100 simulated nodes "
+        "and 1,000 pods. Each of three machines has a replica with its manager, or one each of etcd, kube-apiserver, "
+        "kube-controller-manager and kube-scheduler with their default settings. Each side gets the lowest quota "
+        "under which it is stable at rest, so the side that needs less at rest has less for the triggers. Each of our "
+        "agents has its own connections. The kubelets share theirs, so they cause fewer handshakes than real ones. "
+        "Kubernetes marks a silent node after 50 s, and Quarterdeck within seconds. A time is missing for a trial "
+        "that reached its time limit first.",
+        ("Quarterdeck", "stock"),
+    ),
     "non-voting": PageSection(
         "Replicas that do not vote",
         "Two [non-voting replicas](../operating/sizing.md#more-capacity-for-the-api) are added to three voters. A "
@@ -144,8 +155,8 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         ("Quarterdeck", "restic alone"),
     ),
 }
-#: The cases of a run without --only. The others would add half an hour.
-BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith(("etcd-", "restarts", "scale")))
+#: The cases of a run without --only. The others would add hours.
+BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith(("etcd-", "overload", "restarts", "scale")))
 
 _METHOD: Final = (
     "Quarterdeck and its competitor run on the same machine, and take turns. That machine also runs the load "
@@ -154,8 +165,8 @@ _METHOD: Final = (
     "divided by the second. [Sizing](../operating/sizing.md) says what a cluster needs."
 )
 _COMMAND: Final = (
-    "`make bench` measures all sections except `restarts`, `scale` and `etcd-*` in about 45 minutes, and writes this "
-    "page and [its data]({link}). It builds etcd "
+    "`make bench` measures all sections except `restarts`, `scale`, `overload` and `etcd-*` in about 45 minutes, and "
+    "writes this page and [its data]({link}). It builds etcd "
     "3.7, KWOK and Kubernetes 1.37 with Go, and needs etcdctl, restic and keepalived on PATH. The name below a "
     'table renews only that section: `make bench BENCH="--only NAME"`.'
 )

@@ -32,7 +32,7 @@ from tools.bench.looplag import LoopLag
 from tools.bench.release import Release
 from tools.harness.cluster import ClusterUnderTest
 
-__all__ = ["OURS", "PEER", "RANGE", "RELEASE", "BenchCluster", "etcdctl", "started"]
+__all__ = ["OURS", "PEER", "RANGE", "RELEASE", "BenchCluster", "cancel_at_signals", "etcdctl", "started"]
 
 OURS: Final = "quarterdeck"
 PEER: Final = "etcd"
@@ -81,6 +81,8 @@ class BenchCluster(ClusterUnderTest):
             self.cluster.sources = dict.fromkeys(self.cluster.names, release.sources)
         if hosts is not None:
             self.cluster.enter = hosts.enter
+        #: The command lines of further programs by name, for :meth:`launch`.
+        self.commands: dict[str, list[str]] = {}
         self._etcd_below = [member.name for member in spec.store] if on_etcd else []
 
     # -- starting and removing -----------------------------------------------------------------------------------
@@ -110,6 +112,13 @@ class BenchCluster(ClusterUnderTest):
         leader = self.endpoints[await self.leader()]
         return sorted(self.clients, key=lambda endpoint: endpoint != leader)
 
+    def launch(self, name: str) -> None:
+        """Start a member or one of :attr:`commands`, without waiting until it serves."""
+        if name in self.commands:
+            self._run(name, self.commands[name])
+        else:
+            self._start(name)
+
     def _start(self, name: str) -> None:
         """Start one member. etcd runs with its own defaults here, without the tuned settings that a local cluster uses
         for its etcd store."""
@@ -117,9 +126,12 @@ class BenchCluster(ClusterUnderTest):
             self.cluster.start(name)
             return
         argv = self.cluster.argv(name)
-        for flag in ("--heartbeat-interval", "--election-timeout", "--snapshot-count"):
+        for flag in ("--heartbeat-interval", "--election-timeout", "--snapshot-count", "--log-level"):
             at = argv.index(flag)
             del argv[at : at + 2]
+        self._run(name, argv)
+
+    def _run(self, name: str, argv: list[str]) -> None:
         self.cluster.processes.start(
             name, [*self.cluster.enter(name), *argv], env=etcd.environment(), cwd=self.cluster.root
         )
@@ -205,6 +217,14 @@ async def started(
         yield peer
     finally:
         await peer.remove()
+
+
+def cancel_at_signals() -> None:
+    """Cancel the current task at the first signal. A second one must not interrupt the removal of the clusters."""
+    task = asyncio.current_task()
+    assert task is not None
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(signum, lambda: task.cancelling() or task.cancel())
 
 
 def _on_hosts(spec: ClusterSpec, hosts: Hosts) -> ClusterSpec:

@@ -1,7 +1,8 @@
 """Starts either of two whole control planes with TLS: our three replicas, or Kubernetes' own programs.
 
 The stock control plane has three etcd members and one each of kube-apiserver, kube-controller-manager and
-kube-scheduler. Their client limits are so high that they never wait for them.
+kube-scheduler. Their client limits are so high that they never wait for them. :func:`replicated_stock` instead
+starts three of each program, with their defaults.
 """
 
 from __future__ import annotations
@@ -12,18 +13,31 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import identity
 from controlplane.local import etcd
-from tools.bench.apiserver import ACCOUNTS_KEY, PROGRAM, ApiFront, kube_apiserver, of_replicas, working
+from controlplane.transport.tls import client_context
+from tools.bench.apiserver import (
+    ACCOUNTS_KEY,
+    PROGRAM,
+    ApiFront,
+    kube_apiserver,
+    of_replicas,
+    server_flags,
+    working,
+    write_accounts_key,
+)
 from tools.bench.context import BenchContext
 from tools.bench.peers import PEER, BenchCluster
 
-__all__ = ["control_plane", "control_planes", "stock_on"]
+__all__ = ["control_plane", "control_planes", "replicated_stock", "stock_on"]
 
 _MANAGER: Final = "kube-controller-manager"
 _SCHEDULER: Final = "kube-scheduler"
 _FLAGS: Final = ("--kube-api-qps=5000", "--kube-api-burst=10000", "--leader-elect=false", "--secure-port=0")
 #: Offset of the kube-apiserver's port from the base port.
 _PORT: Final = 900
+#: Offset of the first of three kube-apiservers from the base port of their etcd.
+_REPLICATED_PORT: Final = 400
 
 
 def control_planes(context: BenchContext) -> list[str]:
@@ -61,6 +75,37 @@ async def stock_on(store: BenchCluster, apiserver: str, port_base: int) -> Async
             store.cluster.processes.start(name, argv, env=etcd.environment(), cwd=root)
         await working(front)
         yield front
+
+
+async def replicated_stock(store: BenchCluster, apiserver: str) -> tuple[ApiFront, dict[str, list[str]]]:
+    """Start Kubernetes' programs beside each member of etcd, and wait until the controllers work. As with kubeadm,
+    each program uses only the server of its own machine. The programs end with the cluster.
+
+    Returns:
+        the API servers, and for each member the names of the processes on its machine.
+    """
+    cluster = store.cluster
+    folder = (cluster.root / PROGRAM).resolve()
+    folder.mkdir()
+    write_accounts_key(folder)
+    certificate = cluster.pki.ensure(identity.member(PROGRAM), ["127.0.0.1"]).absolute()
+    ports = [cluster.spec.port_base + _REPLICATED_PORT + number for number in range(len(store.endpoints))]
+    front = ApiFront(store, tuple(f"127.0.0.1:{port}" for port in ports), client_context(cluster.pki.admin))
+    machines = {}
+    for (member, endpoint), port, url in zip(store.endpoints.items(), ports, front.urls, strict=True):
+        client = [f"--kubeconfig={front.kubeconfig(url).rename(folder / member)}", "--secure-port=0"]
+        flags = {
+            PROGRAM: server_flags(folder, certificate, [etcd.client_url(endpoint, tls=True)], "127.0.0.1", port),
+            _MANAGER: [*client, f"--service-account-private-key-file={folder / ACCOUNTS_KEY}"],
+            _SCHEDULER: client,
+        }
+        commands = {f"{name}-of-{member}": [_program(apiserver, name) or name, *own] for name, own in flags.items()}
+        store.commands |= commands
+        machines[member] = [member, *commands]
+    for name in store.commands:
+        store.launch(name)
+    await working(front)
+    return front, machines
 
 
 def _program(apiserver: str | None, name: str) -> str | None:
