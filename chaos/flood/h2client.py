@@ -11,7 +11,6 @@ Do not use it in production: it has no retries, metadata or compression, and a b
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 import struct
 from collections import deque
@@ -39,16 +38,11 @@ OnMessage = Callable[[bytes], None]
 
 
 class CallFailedError(Exception):
-    """A call ended with another status than OK. The text is the status, and ``retry_after_s`` is the pause for which
-    the server has asked."""
-
-    def __init__(self, status: str, retry_after_s: float = 0.0) -> None:
-        super().__init__(status)
-        self.retry_after_s = retry_after_s
+    """A call ended with another status than OK. The text is the status."""
 
 
 class _Call:
-    __slots__ = ("buffer", "count", "done", "first", "on_message", "retry_after_s", "window")
+    __slots__ = ("buffer", "count", "done", "first", "on_message", "window")
 
     def __init__(self, done: Done, on_message: OnMessage | None) -> None:
         self.done = done
@@ -59,7 +53,6 @@ class _Call:
         self.buffer = bytearray()
         self.first = b""
         self.count = 0
-        self.retry_after_s = 0.0
 
 
 class H2Client(asyncio.Protocol):
@@ -71,7 +64,7 @@ class H2Client(asyncio.Protocol):
         self._scheme = scheme
         self._encoder = Encoder()
         self._decoder = Decoder()
-        self._paths: dict[tuple[str, int], bytes] = {}
+        self._paths: dict[str, bytes] = {}
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
         self._calls: dict[int, _Call] = {}
@@ -83,7 +76,7 @@ class H2Client(asyncio.Protocol):
         self._waiting: deque[tuple[int, bytes]] = deque()
         self._out = bytearray()
         self._flushing = False
-        self._statuses: dict[bytes, tuple[str | None, float]] = {}
+        self._statuses: dict[bytes, str | None] = {}
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     # -- calls ---------------------------------------------------------------------------------------------------
@@ -101,8 +94,8 @@ class H2Client(asyncio.Protocol):
         """Send another message on an open stream."""
         self._write_data(stream_id, message, end=False)
 
-    async def unary(self, path: str, message: bytes, timeout_s: int = 0) -> bytes:
-        """Send one request and wait for its answer. Only the server enforces ``timeout_s``; 0 means no deadline.
+    async def unary(self, path: str, message: bytes) -> bytes:
+        """Send one request and wait for its answer.
 
         Raises:
             CallFailedError: the call did not end with OK.
@@ -114,32 +107,16 @@ class H2Client(asyncio.Protocol):
                 ended.set_result(error)
 
         call = _Call(done, None)
-        self._start(path, message, call, end=True, timeout_s=timeout_s)
+        self._start(path, message, call, end=True)
         if (error := await ended) is not None:
-            raise CallFailedError(error, call.retry_after_s)
+            raise CallFailedError(error)
         return call.first
-
-    async def stream(self, path: str, message: bytes, on_message: OnMessage) -> str:
-        """Send one request, and pass its answers to ``on_message``. Return why they have ended."""
-        ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-        def done(error: str | None, _count: int, _first: bytes) -> None:
-            if not ended.done():
-                ended.set_result(error or "OK")
-
-        self._start(path, message, _Call(done, on_message), end=True)
-        return await ended
-
-    def ping(self) -> None:
-        """Send a ping, whose answer is ignored."""
-        self._out += _frame(_PING, 0, 0, bytes(8))
-        self._flush_soon()
 
     def close(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 
-    def _start(self, path: str, message: bytes, call: _Call, *, end: bool, timeout_s: int = 0) -> int:
+    def _start(self, path: str, message: bytes, call: _Call, *, end: bool) -> int:
         stream_id = self._next_id
         self._next_id += 2
         if self._transport is None or self._transport.is_closing():
@@ -147,25 +124,25 @@ class H2Client(asyncio.Protocol):
             return stream_id
         self._calls[stream_id] = call
         call.window = self._stream_window
-        block = self._block(path, timeout_s)
+        block = self._block(path)
         self._out += _frame(_HEADERS, _END_HEADERS, stream_id, block)
         self._write_data(stream_id, message, end=end)
         return stream_id
 
-    def _block(self, path: str, timeout_s: int) -> bytes:
+    def _block(self, path: str) -> bytes:
         """Return the header block of a call. The first block fills the server's dynamic table, and later blocks refer
         to it."""
-        block = self._paths.get((path, timeout_s))
+        block = self._paths.get(path)
         if block is None:
             headers = [
                 (":method", "POST"), (":scheme", self._scheme), (":path", path), (":authority", self._authority),
                 ("content-type", "application/grpc"), ("te", "trailers"), ("user-agent", "quarterdeck-bench"),
             ]  # fmt: skip
-            block = self._encoder.encode([*headers, ("grpc-timeout", f"{timeout_s}S")] if timeout_s else headers)
+            block = self._encoder.encode(headers)
             # RFC 7541, section 6: a reference starts with the bit 1, and a change of the table's size with 001.
             only_refers, resizes = min(block) >= 0x80, block[0] >> 5 == 0b001
             if only_refers or (self._encoder.header_table_size == 0 and not resizes):
-                self._paths[path, timeout_s] = block
+                self._paths[path] = block
             else:
                 self._paths.clear()  # the entries of the table have moved, so older references are wrong now
         return block
@@ -220,8 +197,7 @@ class H2Client(asyncio.Protocol):
                 raise ValueError("this client reads header blocks of one unpadded frame")
             payload = payload[5:] if flags & _PRIORITY else payload
             if flags & _END_STREAM and (call := self._calls.pop(stream_id, None)) is not None:
-                status, call.retry_after_s = self._status(payload)
-                call.done(status, call.count, call.first)
+                call.done(self._status(payload), call.count, call.first)
             elif not flags & _END_STREAM:
                 self._status(payload)
         elif kind == _SETTINGS and not flags & _ACK:
@@ -278,15 +254,15 @@ class H2Client(asyncio.Protocol):
             elif call.count == 1:
                 call.first = message
 
-    def _status(self, block: bytes) -> tuple[str | None, float]:
-        """Return the status as text, or None for OK, and the pause before a retry."""
+    def _status(self, block: bytes) -> str | None:
+        """Return the status as text, or None for OK."""
         if block not in self._statuses:
             headers = dict(self._decoder.decode(block, raw=True))
             status = headers.get(b"grpc-status", b"0")
             text = None if status == b"0" else f"{status.decode()}: {headers.get(b'grpc-message', b'').decode()}"
             if len(self._statuses) > 1_000:  # prevents unlimited growth if every error has a different text
                 self._statuses.clear()
-            self._statuses[block] = text, int(headers.get(b"grpc-retry-pushback-ms", 0)) / 1000
+            self._statuses[block] = text
         return self._statuses[block]
 
     def _send_waiting(self) -> None:
@@ -314,22 +290,12 @@ class H2Client(asyncio.Protocol):
         self._out.clear()
 
 
-async def connect(
-    endpoint: str, tls: ssl.SSLContext | None = None, source: str = "", receive_bytes: int = 0
-) -> H2Client:
-    """Connect to ``host:port``, from the address ``source`` if it is given. ``receive_bytes`` is the size of the
-    socket's receive buffer; 0 leaves it to the kernel.
-
-    Raises:
-        OSError: the connection failed.
-    """
+async def connect(endpoint: str, tls: ssl.SSLContext | None = None) -> H2Client:
+    """Connect to ``host:port``. Raises OSError."""
     host, _, port = endpoint.rpartition(":")
-    transport, client = await asyncio.get_running_loop().create_connection(
-        lambda: H2Client(endpoint, "http" if tls is None else "https"), host, int(port), ssl=tls,
-        local_addr=(source, 0) if source else None,
-    )  # fmt: skip
-    if receive_bytes and not transport.is_closing():
-        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
+    _, client = await asyncio.get_running_loop().create_connection(
+        lambda: H2Client(endpoint, "http" if tls is None else "https"), host, int(port), ssl=tls
+    )
     return client
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from itertools import cycle
@@ -12,10 +13,12 @@ from typing import Any, Final
 
 import aiohttp
 
-__all__ = ["KubeClient", "RequestFailedError", "kube_client"]
+__all__ = ["KubeClient", "ListExpiredError", "RequestFailedError", "kube_client"]
 
 #: Time limit for a request, including its retries.
 _REQUEST_S: Final = 60.0
+#: The shortest pause before a retry. The pause grows to a tenth of the request's age, but at most to the second value.
+#: So retries hardly lengthen a measured delay, and do not keep a server overloaded.
 _RETRY_S: Final = 0.01
 _PATIENT_RETRY_S: Final = 1.0
 _PAGE: Final = 500
@@ -28,11 +31,16 @@ _IDLE_S: Final = 90.0
 _CONNECT_PAUSE_S: Final = 0.2
 #: The answers to a repeated request which show that an earlier attempt has succeeded.
 _ALREADY_DONE: Final = {"POST": 409, "DELETE": 404}
+_GONE: Final = 410
 _TOO_MANY_REQUESTS: Final = 429
 
 
 class RequestFailedError(RuntimeError):
     """The server refused a request, or no server answered in time."""
+
+
+class ListExpiredError(RequestFailedError):
+    """The revision of a list was compacted before its last page was read."""
 
 
 class _GradualConnections:
@@ -60,11 +68,15 @@ class _GradualConnections:
 
 class KubeClient:
     """Sends each attempt to the next server, in turn. A ``patient`` client is for overloaded servers: its requests
-    have no time limit, and it pauses for a second between attempts."""
+    have no time limit, and it pauses for a second between attempts.
+
+    Attributes:
+        limit_s: the time limit of a request, including its retries, or None.
+    """
 
     def __init__(self, session: aiohttp.ClientSession, urls: Iterable[str], *, patient: bool = False) -> None:
         self._session = session
-        self._limit_s = None if patient else _REQUEST_S
+        self.limit_s = None if patient else _REQUEST_S
         self._retry_s = _PATIENT_RETRY_S if patient else _RETRY_S
         self._urls = cycle(urls)
 
@@ -102,10 +114,10 @@ class KubeClient:
         Raises:
             RequestFailedError: the request was refused, or was not answered in time.
         """
-        trouble = ""
+        trouble, began_s = "", time.monotonic()
         headers = {"Content-Type": "application/merge-patch+json"} if method == "PATCH" else None
         try:
-            async with asyncio.timeout(self._limit_s):
+            async with asyncio.timeout(self.limit_s):
                 while True:
                     url = next(self._urls) + path
                     try:
@@ -119,11 +131,14 @@ class KubeClient:
                         if answer.ok or (trouble and answer.status == _ALREADY_DONE.get(method)):
                             return text
                         trouble = f"status {answer.status}: {text[:300].decode(errors='replace')}"
+                        if answer.status == _GONE:
+                            raise ListExpiredError(f"{method} {path} was refused with {trouble}")
                         if answer.status < 500 and answer.status != _TOO_MANY_REQUESTS:
                             raise RequestFailedError(f"{method} {path} was refused with {trouble}")
-                    await asyncio.sleep(self._retry_s)
+                    await asyncio.sleep(min(_PATIENT_RETRY_S, max(self._retry_s, (time.monotonic() - began_s) / 10)))
         except TimeoutError as error:
-            raise RequestFailedError(f"{method} {path} got no answer in {_REQUEST_S:g} s. {trouble}".strip()) from error
+            why = f"{method} {path} got no answer in {self.limit_s} s. {trouble}"
+            raise RequestFailedError(why.strip()) from error
 
     async def watch(self, path: str) -> AsyncGenerator[tuple[str, Any], None]:
         """Yield the type and the object of all events, starting with the existing objects. A broken watch continues on
@@ -138,12 +153,12 @@ class KubeClient:
                             break
                         event = json.loads(line)
                         if event["type"] == "ERROR":
-                            version = "" if event["object"].get("code") == 410 else version
+                            version = "" if event["object"].get("code") == _GONE else version
                             break
                         version = event["object"]["metadata"]["resourceVersion"]
                         yield event["type"], event["object"]
             except aiohttp.ClientResponseError as error:
-                version = "" if error.status == 410 else version
+                version = "" if error.status == _GONE else version
             except aiohttp.ClientError:
                 pass  # the server has died, so ask the next one
             await asyncio.sleep(max(10 * _RETRY_S, self._retry_s))

@@ -10,7 +10,7 @@ Start with ``__main__`` for the first, and with ``scale`` for the second.
 - The systems under test: ``peers`` (three members of either store), ``apiserver`` and ``stock``. ``go_programs`` builds
   etcd and KWOK, and ``release`` prepares an earlier release.
 - Simulated nodes: ``kubelets``, ``agents`` and ``kwok``. ``observer``, ``prober``, ``usage`` and ``looplag`` watch a
-  cluster, and ``scale_verdict`` judges it.
+  cluster, ``scale_costs`` prints its costs, and ``scale_verdict`` judges it.
 - ``overload`` is the experiment of `make overload`, and a case of the benchmark.
 - Programs for profiling: ``cost``, ``fronts`` and ``steps``, with ``definitions``.
 """

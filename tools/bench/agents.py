@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import re
 import sys
 import time
 from pathlib import Path
@@ -23,7 +24,7 @@ from controlplane.local.cluster import LocalCluster
 from tools.bench.agent_traffic import BusyAgent
 from tools.bench.peers import BenchCluster
 
-__all__ = ["CAPACITY", "PROCESS", "room_for", "start_agents"]
+__all__ = ["CAPACITY", "PROCESS", "delays_of", "room_for", "start_agents"]
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +44,14 @@ def start_agents(ours: BenchCluster, numbers: range, process: str = PROCESS) -> 
     cluster = ours.cluster
     argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(numbers.start), str(numbers.stop)]
     cluster.processes.start(process, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
+
+
+def delays_of(cluster: LocalCluster, process: str) -> list[float]:
+    """Return the seconds by which a process has delayed all its agents, for each time that it has."""
+    return [
+        float(one)
+        for one in re.findall(r"agents were ([\d.]+) s late", cluster.processes.log_path(process).read_text())
+    ]
 
 
 async def _simulate(cluster: LocalCluster, nodes: range) -> None:

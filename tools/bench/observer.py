@@ -65,6 +65,11 @@ class ReadyPods:
     def __len__(self) -> int:
         return sum(min(len(self._ready[name]), wanted) for name, wanted in self._wanted.items())
 
+    @property
+    def steps(self) -> int:
+        """The number of wanted pods that exist, plus the number of those that are ready."""
+        return len(self) + sum(min(len(self._living[name]), wanted) for name, wanted in self._wanted.items())
+
     def record(self, event: str, pod: Mapping[str, Any]) -> None:
         """Record a watch event of a pod."""
         meta = pod["metadata"]
@@ -135,6 +140,15 @@ class ClusterObserver:
             if time.monotonic() >= end:
                 return False
             await asyncio.sleep(_CHECK_PAUSE_S)
+        return True
+
+    async def while_progressing(self, reached: Callable[[], bool], progress: Callable[[], int], stall_s: float) -> bool:
+        """Wait for a condition, however long it takes. Return False if ``progress`` has not reached a new maximum for
+        ``stall_s``. Raises like :meth:`until`."""
+        while not reached():
+            best = progress()
+            if not await self.until(lambda: reached() or progress() > best, stall_s):  # noqa: B023
+                return False
         return True
 
     async def hold(self, seconds: float) -> None:

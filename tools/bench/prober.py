@@ -3,8 +3,9 @@
 The process of the run decodes the events of all pods, so its event loop is often late. A client in that loop would
 measure the loop, and not the cluster.
 
-The prober writes and reads all the time. It takes commands as lines on its standard input, and ends when that is
-closed. It prints each :class:`ProbeTiming` as a line of JSON. All processes share the monotonic clock.
+The prober writes and reads all the time. Its requests have no time limit. It takes commands as lines on its standard
+input, and ends when that is closed. It prints each :class:`ProbeTiming` as a line of JSON. All processes
+share the monotonic clock.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from enum import StrEnum
-from itertools import count, cycle
+from itertools import count, cycle, takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -92,6 +93,8 @@ class ProberProcess:
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.timings: list[ProbeTiming] = []
+        #: The number of operations that the cluster has finished.
+        self.finished = 0
         self._process = process
         self._reading = asyncio.create_task(self._read())
 
@@ -102,6 +105,14 @@ class ProberProcess:
     def time_control(self) -> None:
         """Measure once how long the controllers and the scheduler need for a new ReplicaSet."""
         self._send(b"control\n")
+
+    def finish(self) -> None:
+        """Begin no further operations. The prober ends when the open ones have finished."""
+        self._send(b"finish\n")
+
+    @property
+    def has_ended(self) -> bool:
+        return self._process.returncode is not None
 
     def check_alive(self) -> None:
         """Raise RuntimeError if the prober has failed."""
@@ -125,6 +136,7 @@ class ProberProcess:
         assert self._process.stdout is not None
         async for line in self._process.stdout:
             self.timings.append(ProbeTiming(*json.loads(line)))
+            self.finished += self.timings[-1].kind != TimedKind.OWN_DELAY
 
 
 @asynccontextmanager
@@ -170,20 +182,28 @@ class _Probes:
     def __init__(self, client: KubeClient, tasks: asyncio.TaskGroup) -> None:
         self._client = client
         self._tasks = tasks
+        self._is_finishing = False
         #: The name of a pod -> the event that is set when it is ready.
         self._starting: dict[str, asyncio.Event] = {}
         #: The name of a ReplicaSet -> the event that is set when its pod has a node.
         self._scheduling: dict[str, asyncio.Event] = {}
 
+    def finish(self) -> None:
+        """Begin no further operations."""
+        self._is_finishing = True
+
+    def _rounds(self) -> Iterator[int]:
+        return takewhile(lambda _: not self._is_finishing, count())
+
     async def write(self) -> None:
-        for number in count():
+        for number in self._rounds():
             name = f"write-{number}"
             with _timed(TimedKind.WRITE, name):
                 await self._client.request("POST", WRITES, _manifest("v1", "ConfigMap", name))
             await asyncio.sleep(_WRITE_PAUSE_S)
 
     async def get(self) -> None:
-        while True:
+        for _ in self._rounds():
             with _timed(TimedKind.GET):
                 await self._client.request("GET", "/api/v1/namespaces/default")
             await asyncio.sleep(_GET_PAUSE_S)
@@ -206,7 +226,7 @@ class _Probes:
     async def change(self) -> None:
         """Create pods at a fixed rate, however long the earlier ones take."""
         began_s = time.monotonic()
-        for number in count():
+        for number in self._rounds():
             await asyncio.sleep(began_s + number * 2 / CHANGES_PER_S - time.monotonic())
             self._tasks.create_task(self._run_pod(f"pod-{number}"))
 
@@ -236,7 +256,7 @@ class _Probes:
             "env": [own_ip],
         }
         probe = {"readinessProbe": {"tcpSocket": {"port": _PORT}, "periodSeconds": 1}}
-        for number, node in enumerate(cycle(nodes)):
+        for number, node in zip(self._rounds(), cycle(nodes)):
             name = f"server-{number}"
             ready = self._starting[name] = asyncio.Event()
             pod = _manifest("v1", "Pod", name, spec={"nodeName": node, "containers": [container | probe]})
@@ -275,7 +295,7 @@ def _manifest(version: str, kind: str, name: str, **rest: Mapping[str, Any]) -> 
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name}, **rest}
 
 
-class _InputClosedError(Exception):
+class _EndedError(Exception):
     """Ends all tasks of the prober."""
 
 
@@ -289,21 +309,34 @@ async def _probe(cluster: LocalCluster) -> None:
         client = await stack.enter_async_context(kube_client(urls, tls))
         # Every replica is watched, so that no measurement waits for a broken watch.
         replicas = [await stack.enter_async_context(kube_client([url], tls)) for url in urls]
-        tasks = await stack.enter_async_context(asyncio.TaskGroup())
-        probes, numbers = _Probes(client, tasks), count()
+        client.limit_s = None
         gc.freeze()  # a collection of all imported modules would take tens of milliseconds
-        tasks.create_task(probes.route([node.name for node in cluster.spec.nodes]))
-        for work in (probes.write(), probes.get(), probes.tick(), *map(probes.watch, replicas)):
-            tasks.create_task(work)
-        async for command in commands:
-            tasks.create_task(probes.change() if command == b"change\n" else probes.control(f"set-{next(numbers)}"))
-        raise _InputClosedError
+        async with asyncio.TaskGroup() as background:
+            async with asyncio.TaskGroup() as operations:
+                probes = _Probes(client, operations)
+                for work in (probes.tick(), *map(probes.watch, replicas), _obey(commands, probes, operations)):
+                    background.create_task(work)
+                for work in (probes.write(), probes.get(), probes.route([node.name for node in cluster.spec.nodes])):
+                    operations.create_task(work)
+            raise _EndedError
+
+
+async def _obey(commands: asyncio.StreamReader, probes: _Probes, operations: asyncio.TaskGroup) -> None:
+    numbers = count()
+    async for command in commands:
+        if command == b"finish\n":
+            probes.finish()
+        else:
+            operations.create_task(
+                probes.change() if command == b"change\n" else probes.control(f"set-{next(numbers)}")
+            )
+    raise _EndedError
 
 
 if __name__ == "__main__":
     try:
         uvloop.run(_probe(LocalCluster.open(Path(sys.argv[1]))))
-    except* _InputClosedError:
+    except* _EndedError:
         pass
     except* RequestFailedError as failed:
         sys.exit(f"the prober: {failed.exceptions[0]}")

@@ -3,7 +3,8 @@
 The first kill comes when half of the pods are ready. When all are ready, pods are created and deleted at 20 changes a
 second, and the second kill comes. The run passes if nothing is lost, no pod is surplus, a kill pauses writes only
 briefly, controllers and scheduler soon work again, and Kubernetes' objectives for requests, lists and starts of pods
-are met. It also prints the processor time, memory and disk of each replica.
+are met. It also prints the memory and disk of each process, and its processor time: at rest, under the changes, and
+for each pod that has started. The run continues for as long as the cluster makes progress.
 
 The Deployments are in ten namespaces. Each has a Service, and those of one namespace have NetworkPolicies. Two real
 agents run pods that serve requests, and the run reports how soon the agents route to them.
@@ -12,7 +13,7 @@ The cluster has three replicas with TLS and backups, as that of `make cluster`. 
 removed at the end, also after Ctrl-C. With `--store etcd`, the replicas keep their state in three members of etcd 3.7,
 which is built with Go at the first run. The leading replica is killed, and no member of etcd.
 
-Exit code: 0 PASS, 1 FAIL, 2 the run could not start, 130 interrupted.
+Exit code: 0 PASS, 1 FAIL, 2 the run could not start, 3 the outcome is unknown, 130 interrupted.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ from typing import Final
 import click
 import uvloop
 
+from chaos.flood.kube import ListExpiredError
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.local.processes import ProcessError
 from controlplane.local.programs import compiled
 from controlplane.local.spec import ARCHIVE, STORES
 from tools.bench import agents, kubelets, kwok
@@ -45,15 +48,16 @@ from tools.bench.observer import NAMESPACES, ClusterObserver, ReadyPods, observe
 from tools.bench.peers import OURS, PEER, RELEASE, BenchCluster, started
 from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProberProcess, TimedKind, probing
 from tools.bench.release import Release, prepare_release
+from tools.bench.scale_costs import ScaleCosts
 from tools.bench.scale_verdict import HEADER, STALL_S, ScaleOutcome, figures_line, judge, times_and_limits
 from tools.bench.stock import stock_on
-from tools.bench.usage import UsageRecord, disk_bytes, usage_of
+from tools.bench.usage import disk_bytes, usage_of
 
 __all__ = ["ScalePlan", "large_cluster", "main"]
 
 _NODES_MAX: Final = 10_000
 _PODS_MAX: Final = 150_000
-_TIMEOUT_S: Final = 1_800.0
+_TIMEOUT_S: Final = 600.0
 #: Open files that a process needs besides one connection for each node.
 _OTHER_FILES: Final = 500
 #: Room for pods that the prober needs. A run whose nodes are fuller gets one more node.
@@ -65,13 +69,20 @@ _LIST_PAUSE_S: Final = 10.0
 _DOWN_S: Final = 3.0
 #: The run lasts at least this long after the second kill, so that heartbeats that have stopped then are late.
 _AFTER_KILL_S: Final = 22.0
+#: The cluster is at rest when the processor times of two periods in a row differ by less than this share.
+_REST_TOLERANCE: Final = 0.15
+_REST_PERIODS_MAX: Final = 8
 #: The live rate is the average over this number of lines.
 _RATE_LINES: Final = 5
 #: An agent may have four connections: its session, and one to each replica. Many systems allow 20,000 open files.
 _AGENTS_PER_PROCESS: Final = 2_500
 _REAL_AGENTS: Final = 2
 _AGENTS_START_S: Final = 60.0
-_FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
+_FAILED, _NOT_STARTED, _UNKNOWN, _INTERRUPTED = 1, 2, 3, 130
+
+
+class _CrashError(RuntimeError):
+    """A replica or a real agent has ended by itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +120,9 @@ class ScalePlan:
 @click.option("--release", metavar="REF", help="Run the replicas and real agents of this git ref or folder.")
 @click.option("--stock", metavar="PATH", help="Only start the pods, on this kube-apiserver and the programs beside it.")
 @click.option("--kill/--no-kill", default=True, help="Kill the leader twice.")
-@click.option("--timeout", type=click.FloatRange(1), default=_TIMEOUT_S, help="Seconds until all pods must be ready.")
+@click.option(
+    "--timeout", type=click.FloatRange(1), default=_TIMEOUT_S, help="Seconds without progress that end the run."
+)
 @click.option(
     "--stall", type=click.FloatRange(0.01), default=STALL_S, help="Limit for the write gap at a kill, in seconds."
 )
@@ -162,14 +175,17 @@ def main(
                 sys.exit(0 if uvloop.run(_run_stock(plan, Path(folder), port_base, stock)) else _FAILED)
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
     except (KeyboardInterrupt, asyncio.CancelledError):
-        click.echo("interrupted; the cluster was removed", err=True)
+        click.echo("interrupted, so the outcome is unknown; the cluster was removed", err=True)
         sys.exit(_INTERRUPTED)
     except ConfigError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(_NOT_STARTED)
-    except (QuarterdeckError, RuntimeError) as error:
+    except _CrashError as error:
         click.echo(f"  FAIL  {error}\nsafety FAIL, speed not judged\nverdict: FAIL")
         sys.exit(_FAILED)
+    except (QuarterdeckError, RuntimeError) as error:
+        click.echo(f"the measurement has broken off: {error}\nsafety unknown, speed unknown\nverdict: unknown")
+        sys.exit(_UNKNOWN)
     passed, lines = judge(outcome, stall_s=stall, slack=slack)
     click.echo("\n".join(lines))
     sys.exit(0 if passed else _FAILED)
@@ -248,8 +264,9 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
             async with observed(front) as observer:
                 await _create_namespaces(front, observer, (NAMESPACE, *NAMESPACES))
                 await _start_real_agents(ours, observer)
-            real = [node.name for node in ours.cluster.spec.nodes]
-            async with observed(front, *plan.simulators, *real) as observer, probing(ours.cluster) as prober:
+            async with observed(front, *plan.simulators) as observer, probing(ours.cluster) as prober:
+                ours.patience_s = plan.timeout_s
+                observer.client.limit_s = plan.timeout_s
                 _start_nodes(plan, front, await front.follower_url())
                 return await _ScaleRun(plan, ours, observer, prober).play()
         finally:
@@ -290,9 +307,11 @@ class _ScaleRun:
         self._nodes = plan.nodes + len(ours.cluster.spec.nodes)
         self._began_s = time.monotonic()
         self._pods = ReadyPods(plan.pods)
-        self._usage = UsageRecord()
-        #: The share of a core that each process used at full size, before the second kill.
-        self._steady_cores: dict[str, float] = {}
+        self._costs = ScaleCosts()
+        #: The pods in the last list of all pods.
+        self._listed = ReadyPods(plan.pods)
+        #: The replica that the run has killed, until it runs again.
+        self._killed = ""
         self._kills_s: list[float] = []
         self._changes_began_s: float | None = None
         self._lists_s: list[float] = []
@@ -302,9 +321,7 @@ class _ScaleRun:
         observer = self._observer
         showing = observer.spawn(self._show())
         if has_grown := await self._grow():
-            before = usage_of(self._ours.cluster)
-            await observer.hold(_BEFORE_KILL_S)
-            self._steady_cores = usage_of(self._ours.cluster).cores_since(before)
+            await self._rest()
         showing.cancel()
         self._say(f"{len(observer.ready_nodes):,} nodes and {observer.ready_pods:,} pods are ready")
         self._say(f"{len(observer.lost_nodes):,} nodes and {len(self._pods.lost):,} pods were lost")
@@ -312,51 +329,109 @@ class _ScaleRun:
         return has_grown
 
     async def play(self) -> ScaleOutcome:
-        plan, observer = self._plan, self._observer
-        assert self._prober is not None
-        showing = observer.spawn(self._show())
-        if await self._grow():
+        """Run all steps, and print the costs even if the run breaks off."""
+        showing = self._observer.spawn(self._show())
+        try:
+            return await self._play()
+        finally:
+            showing.cancel()
+            self._show_usage()
+
+    async def _play(self) -> ScaleOutcome:
+        plan, observer, prober = self._plan, self._observer, self._prober
+        assert prober is not None
+        if has_grown := await self._grow():
             await self._change()
-            self._ours.cluster.check_alive(list(self._ours.endpoints))
+            self._say("waiting for the prober's open operations")
+            prober.finish()
+            await observer.while_progressing(lambda: prober.has_ended, lambda: prober.finished, plan.timeout_s)
         else:
-            self._say(f"the time limit of {plan.timeout_s:g} s is over")
-        showing.cancel()
-        await self._prober.stop()
+            self._say(f"the cluster has not grown for {plan.timeout_s:g} s")
+        await prober.stop()
         has_leases = observer.ready_nodes and not plan.with_agents
         heartbeat_s = await kwok.oldest_heartbeat_s(observer.client) if has_leases else None
-        self._say("reading all pods and all acknowledged writes")
-        listed = ReadyPods(plan.pods)
-        async for pod in observer.client.items("/api/v1/pods"):
-            listed.record("ADDED", pod)
+        self._say("reading all acknowledged writes")
         stored = {item["metadata"]["name"] async for item in observer.client.items(WRITES)}
-        self._show_usage()
+        await (self._rest() if has_grown else self._list_pods())
+        self._check_for_crashes()
+        processes = plan.simulators if plan.with_agents else ()
         return ScaleOutcome(
             nodes=self._nodes, ready_nodes=len(observer.ready_nodes), lost_nodes=observer.lost_nodes,
-            pods=plan.pods, ready_pods=len(listed), lost_pods=self._pods.lost,
-            surplus_pods=self._pods.surplus or listed.surplus, timings=self._prober.timings, stored=stored,
+            pods=plan.pods, ready_pods=min(len(self._listed), observer.ready_pods), lost_pods=self._pods.lost,
+            surplus_pods=self._pods.surplus or self._listed.surplus, timings=prober.timings, stored=stored,
             began_s=self._began_s, kills_s=self._kills_s, changes_began_s=self._changes_began_s,
             lists_s=self._lists_s, heartbeat_s=heartbeat_s,
+            agent_delays_s=[late for name in processes for late in agents.delays_of(self._ours.cluster, name)],
         )  # fmt: skip
 
     async def _grow(self) -> bool:
-        """Add the nodes and then the pods. Return False if the time limit is over first."""
+        """Add the nodes and then the pods. Return False if the cluster has stopped growing."""
         plan, observer = self._plan, self._observer
         if plan.kwok is not None:
             observer.spawn(kwok.add_nodes(observer.client, range(plan.nodes)))
-        if not await observer.until(lambda: len(observer.ready_nodes) == self._nodes, self._left_s()):
+        nodes = observer.ready_nodes
+        if not await observer.while_progressing(lambda: len(nodes) == self._nodes, nodes.__len__, plan.timeout_s):
             return False
         self._say(f"{plan.nodes:,} nodes are ready; creating the Deployments")
-        began_s = time.monotonic()
+        began_s, before_s = time.monotonic(), dict(self._costs.usage.cpu_s)
         self._pods = await observer.start_applications(plan.pods)
         fault = observer.spawn(self._kill_halfway()) if plan.kill else None
-        if not await observer.until(lambda: observer.ready_pods >= plan.pods, self._left_s()):
+        if not await observer.while_progressing(
+            lambda: observer.ready_pods >= plan.pods, lambda: self._pods.steps, plan.timeout_s
+        ):
             return False
         took_s = time.monotonic() - began_s
+        self._costs.per_pod_s = {
+            name: (spent_s - before_s.get(name, 0.0)) / plan.pods for name, spent_s in self._costs.usage.cpu_s.items()
+        }
         self._say(f"{plan.pods:,} pods are ready after {took_s:.1f} s: {plan.pods / took_s:,.0f} pods/s")
         if fault is not None:
             await observer.until(fault.done)
             fault.result()
         return True
+
+    async def _rest(self) -> None:
+        """Measure the processor time without clients, as soon as the cluster has finished its remaining work."""
+        self._say("measuring the processor time at rest")
+        period_s = min(20.0, max(3.0, self._plan.nodes / 100))
+        later = await self._cores_during(period_s)
+        for _ in range(_REST_PERIODS_MAX - 1):
+            earlier = later
+            later = await self._cores_during(period_s)
+            if math.isclose(sum(earlier.values()), sum(later.values()), rel_tol=_REST_TOLERANCE):
+                break
+        else:
+            self._say("the processor time still varies; the figures at rest are those of the last two periods")
+        self._costs.at_rest = {name: (cores + earlier.get(name, cores)) / 2 for name, cores in later.items()}
+
+    async def _cores_during(self, seconds: float) -> dict[str, float]:
+        before = usage_of(self._ours.cluster)
+        await self._observer.hold(seconds)
+        return usage_of(self._ours.cluster).cores_since(before)
+
+    async def _list_pods(self) -> bool:
+        """Read all pods. Return False if a single list took too long for that, and each namespace needed its own."""
+        try:
+            await self._read_pods(["/api/v1/pods"])
+        except ListExpiredError as error:
+            self._say(f"{error}; listing each namespace instead")
+            await self._read_pods([f"/api/v1/namespaces/{name}/pods" for name in NAMESPACES])
+            return False
+        return True
+
+    async def _read_pods(self, paths: Sequence[str]) -> None:
+        self._listed = ReadyPods(self._plan.pods)
+        for path in paths:
+            async for pod in self._observer.client.items(path):
+                self._listed.record("ADDED", pod)
+
+    def _check_for_crashes(self) -> None:
+        """Raise _CrashError if a replica or a real agent has ended by itself."""
+        cluster = self._ours.cluster
+        try:
+            cluster.check_alive([name for name in cluster.names if name != self._killed])
+        except ProcessError as error:
+            raise _CrashError(str(error)) from error
 
     async def _change(self) -> None:
         """Let the prober create and delete pods, list all pods again and again, and kill the leader meanwhile."""
@@ -365,17 +440,14 @@ class _ScaleRun:
         self._changes_began_s = time.monotonic()
         assert self._prober is not None
         self._prober.begin_changes()
-        before = usage_of(self._ours.cluster)
-        await observer.hold(_BEFORE_KILL_S)
-        self._steady_cores = usage_of(self._ours.cluster).cores_since(before)
+        self._costs.changing = await self._cores_during(_BEFORE_KILL_S)
         end_s = time.monotonic() + _AFTER_KILL_S
         if self._plan.kill:
             await self._kill_leader(time_control=True)
         while True:
             began_s = time.monotonic()
-            async for _ in observer.client.items("/api/v1/pods"):
-                pass
-            self._lists_s.append(time.monotonic() - began_s)
+            is_whole = await self._list_pods()
+            self._lists_s.append(time.monotonic() - began_s if is_whole else math.inf)
             await observer.hold(min(_LIST_PAUSE_S, end_s - time.monotonic()))
             if time.monotonic() >= end_s:
                 return
@@ -388,25 +460,29 @@ class _ScaleRun:
         """Kill the leader, and wait until it serves again."""
         leader = await self._ours.leader()
         self._kills_s.append(time.monotonic())
+        self._killed = leader
         self._ours.signal(leader, signal.SIGKILL)
         if time_control and self._prober is not None:
             self._prober.time_control()
         self._say(f"killed the leader {leader} with SIGKILL")
         await asyncio.sleep(_DOWN_S)
         await self._ours.restart(leader)
+        self._killed = ""
         self._say(f"{leader} serves again")
 
     async def _show(self) -> None:
         """Print the figures every second."""
         observer, timings, shown = self._observer, self._prober.timings if self._prober else [], 0
         recent = deque([(0.0, 0)], maxlen=_RATE_LINES)
+        shown_losses = 0, 0, 0
         click.echo(HEADER)
         while True:
             await asyncio.sleep(1)
             if self._prober is not None:
                 self._prober.check_alive()
+                self._check_for_crashes()
             usage = await asyncio.to_thread(usage_of, self._ours.cluster)
-            self._usage.add(usage)
+            self._costs.usage.add(usage)
             memory_bytes = usage.memory_bytes - sum(usage.resident_bytes.get(one, 0) for one in self._plan.simulators)
             at_s, ready = time.monotonic() - self._began_s, observer.ready_pods
             rate = max(0, ready - recent[0][1]) / (at_s - recent[0][0])
@@ -414,29 +490,22 @@ class _ScaleRun:
             gets_s, shown = [one.seconds for one in timings[shown:] if one.kind == TimedKind.GET], len(timings)
             pods = (ready, self._plan.pods)
             click.echo(figures_line(at_s, len(observer.ready_nodes), pods, rate, gets_s, memory_bytes))
+            losses = len(observer.lost_nodes), len(self._pods.lost), len(self._pods.surplus)
+            if losses != shown_losses:
+                shown_losses = losses
+                self._say("so far {:,} lost nodes, {:,} lost pods and {:,} surplus pods".format(*losses))
 
     def _show_usage(self) -> None:
         cluster = self._ours.cluster
         folders = {one.name: cluster.store_dir(one.name) for one in cluster.spec.store}
         folders = folders or {name: cluster.replica_dir(name) for name in self._ours.endpoints}
-        click.echo(f"  {'process':23} {'processor time':>14} {'at full size':>16} {'peak memory':>12} {'disk':>10}")
-        for name, spent_s in sorted(self._usage.cpu_s.items()):
-            steady = f"{self._steady_cores[name]:.0%} of a core" if name in self._steady_cores else "-"
-            disk = _megabytes(disk_bytes(folders[name])) if name in folders else "-"
-            memory = _megabytes(self._usage.peak_bytes[name])
-            click.echo(f"  {name:23} {spent_s:12,.0f} s {steady:>16} {memory:>12} {disk:>10}")
+        disks = {name: disk_bytes(folder) for name, folder in folders.items()}
+        click.echo("\n".join(self._costs.table(self._ours.endpoints, disks)))
         if not cluster.spec.store:
-            click.echo(f"  {'backups':68} {_megabytes(disk_bytes(cluster.root / ARCHIVE)):>10}")
-
-    def _left_s(self) -> float:
-        return self._began_s + self._plan.timeout_s - time.monotonic()
+            click.echo(f"  the backups take {disk_bytes(cluster.root / ARCHIVE) / 1e6:,.0f} MB")
 
     def _say(self, text: str) -> None:
         click.secho(f"{time.monotonic() - self._began_s:4.0f} s  {text}", bold=True)
-
-
-def _megabytes(size_bytes: int) -> str:
-    return f"{size_bytes / 1e6:,.0f} MB"
 
 
 if __name__ == "__main__":

@@ -53,6 +53,7 @@ class ScaleOutcome:
         changes_began_s: the moment from which the prober created and deleted pods; None if the run ended earlier.
         lists_s: the duration of each list of all pods since that moment.
         heartbeat_s: the age of the oldest Lease of a node at the end; None for agents, which have no Leases.
+        agent_delays_s: the length of each delay of a process that simulates agents.
     """
 
     nodes: int
@@ -69,6 +70,7 @@ class ScaleOutcome:
     changes_began_s: float | None
     lists_s: Sequence[float]
     heartbeat_s: float | None
+    agent_delays_s: Sequence[float] = ()
 
     def timed(self, kind: TimedKind, since_s: float = -math.inf) -> list[ProbeTiming]:
         """Return the timings of one kind that began at this moment or later."""
@@ -114,6 +116,11 @@ def judge(outcome: ScaleOutcome, *, stall_s: float = STALL_S, slack: float = 1.0
     own_s = _longest_s(outcome.timed(TimedKind.OWN_DELAY))
     if math.inf > own_s > stall_s * slack / 3:
         lines.append(f"  note  the prober itself waited up to {own_s:.2f} s for a processor; --slack raises the limits")
+    if late := outcome.agent_delays_s:
+        lines.append(
+            f"  note  the simulated agents were late together {len(late):,} times, by up to {max(late):.1f} s; "
+            "this can cause lost nodes and slow starts, and it can hide load"
+        )
     with_slack = f" (time limits multiplied by {slack:g})" if slack != 1 else ""
     safety, speed = (_verdict([one for one in checks if one.is_speed == is_speed]) for is_speed in (False, True))
     return passed, [*lines, f"safety {safety}, speed {speed}", f"verdict: {_verdict(checks)}{with_slack}"]
@@ -198,7 +205,7 @@ def _routes(outcome: ScaleOutcome) -> _Check:
 def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:
     """Judge the part of the run in which the cluster had its full size."""
     if (since_s := outcome.changes_began_s) is None:
-        yield _Check(False, "the cluster did not reach its size in time, so nothing was measured at that size")
+        yield _Check(False, "the cluster did not reach its size, so nothing was measured at that size")
         return
     if outcome.kills_s:
         what, limit_s = "controllers and scheduler work again after the last kill", control_limit_s(outcome.pods)

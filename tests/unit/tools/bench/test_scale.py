@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Network
+from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -16,6 +17,7 @@ from tools.bench.kubelets import ready_status
 from tools.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
 from tools.bench.prober import ProbeTiming, TimedKind
 from tools.bench.scale import main
+from tools.bench.scale_costs import ScaleCosts
 from tools.bench.scale_verdict import HEADER, ScaleOutcome, control_limit_s, figures_line, judge
 from tools.bench.usage import ClusterUsage, UsageRecord
 
@@ -185,6 +187,24 @@ async def test_a_failure_in_the_background_ends_the_wait() -> None:
     observer.spawn(fail())
     with pytest.raises(RuntimeError, match="refused"):
         await observer.until(lambda: False)
+
+
+async def test_a_wait_lasts_as_long_as_there_is_progress() -> None:
+    observer, steps = ClusterObserver(cast(Any, None), lambda: None), count()
+    assert await observer.while_progressing(lambda: next(steps) > 100, lambda: next(steps), stall_s=0)
+    assert not await observer.while_progressing(lambda: False, lambda: -next(steps), stall_s=0)
+
+
+def test_the_verdict_says_if_the_simulated_agents_were_late() -> None:
+    assert not any("were late" in line for line in judge(GOOD)[1])
+    assert "late together 2 times, by up to 3.0 s" in judge(replace(GOOD, agent_delays_s=[0.6, 3]))[1][-3]
+
+
+def test_the_costs_of_replicas_and_of_managers_are_added_up_separately() -> None:
+    costs = ScaleCosts(at_rest={"r1": 0.1, "r2": 0.2, "manager of r1": 0.05}, per_pod_s={"r1": 0.004})
+    *_, replicas, managers = (" ".join(line.split()) for line in costs.table(["r1", "r2"], {}))
+    assert replicas == "all replicas - 0.300 cores - 4.0 ms - -"
+    assert managers == "all managers - 0.050 cores - - - -"
 
 
 @pytest.mark.parametrize("nodes", [1, 255, 256, 1_023, 1_024, 10_000])
