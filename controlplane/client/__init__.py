@@ -7,6 +7,7 @@ Processes that run an API server import the in-process client (``controlplane.cl
 - Other clients: ``etcd_client``, ``members_client``, ``operator_client``, ``reviews``.
 - Fail-over: ``endpoints``, ``replicas``, ``retry``, ``status``.
 - For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
+- ``encoded_objects`` saves the memory of large caches.
 - Particular objects: ``storage_objects``, ``backup_objects``. ``backup_upkeep`` tests and prunes volumes' backups.
 
 ``metrics`` has the clients' metrics.

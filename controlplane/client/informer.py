@@ -4,7 +4,8 @@ Handlers are called synchronously on the event loop and must not block. They usu
 
 Invariants:
 
-* Objects in the cache are shared. Copy an object before you modify it.
+* Objects in the cache are shared. Copy an object before you modify it. Pods and Events are kept encoded, so two reads
+  of one version return equal messages, but not the same one.
 * The position in the event stream never goes back. The only exception is a new list, which is necessary if the old
   position was compacted, lost by a restore, or refused.
 * Several events of one transaction share a revision, and a stream may break between them. So the informer resumes from
@@ -20,8 +21,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from typing import Any, Generic
+from collections.abc import AsyncIterator, Callable, Iterable, MutableMapping, Sequence
+from typing import Any, Final, Generic
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
@@ -31,9 +32,11 @@ from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
+from controlplane.client.encoded_objects import EncodedObjects
 from controlplane.client.interface import ApiError, ExpiredError, ObjectSource, UnavailableError, WatchEvent, WatchType
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import ObjT
+from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 
 __all__ = ["Handler", "IndexFn", "Informer", "Key", "namespaced_name", "version_of"]
 
@@ -45,6 +48,8 @@ Key = tuple[str, str]
 Handler = Callable[[ObjT | None, ObjT | None], None]
 #: Returns the index keys of an object. An object without keys is not in the index.
 IndexFn = Callable[[ObjT], Iterable[str]]
+#: A large cluster has so many objects of these kinds that decoded ones would take most of the memory.
+_ENCODED_KINDS: Final = (Pod, Event)
 
 
 def namespaced_name(obj: Any) -> Key:
@@ -82,7 +87,7 @@ class Informer(Generic[ObjT]):
         self._field_selector = field_selector
         self._clock = clock
         self._backoff = Backoff(rand, base_s=backoff_base_s, cap_s=backoff_cap_s)
-        self._objects: dict[Key, ObjT] = {}
+        self._objects = self._new_mapping()
         self._index_fns: dict[str, IndexFn[ObjT]] = {}
         self._indexes: dict[str, dict[str, dict[Key, None]]] = {}
         self._handlers: list[Handler[ObjT]] = []
@@ -103,7 +108,7 @@ class Informer(Generic[ObjT]):
 
     def list(self) -> Sequence[ObjT]:
         """All objects, in no particular order. They are shared and must not be modified."""
-        return list(self._objects.values())
+        return self._objects.snapshot() if isinstance(self._objects, EncodedObjects) else list(self._objects.values())
 
     def by_index(self, name: str, key: str) -> Sequence[ObjT]:
         """The objects under ``key`` in the index ``name``.
@@ -228,7 +233,7 @@ class Informer(Generic[ObjT]):
 
     async def relist(self) -> None:
         """Replace the cache with a new list. Raises ApiError."""
-        fresh: dict[Key, ObjT] = {}
+        fresh = self._new_mapping()
         token = ""
         while True:
             page = await self._client.list(
@@ -291,6 +296,9 @@ class Informer(Generic[ObjT]):
                 self._store(event.object)
 
     # -- the cache -------------------------------------------------------------------------------------------------
+
+    def _new_mapping(self) -> MutableMapping[Key, ObjT]:
+        return EncodedObjects(self._kind) if self._kind in _ENCODED_KINDS else {}
 
     def _store(self, obj: ObjT, *, even_older: bool = False) -> None:
         # While ``meta`` and ``old_meta`` exist, protobuf need not wrap the metadata again for each handler and index.

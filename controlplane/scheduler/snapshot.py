@@ -13,7 +13,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, TypeVar
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeVar
 
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodAffinityTerm
@@ -56,6 +57,10 @@ class Group(NamedTuple):
         return dict(self.labels)
 
 
+#: The pods of a workload share one instance, because its labels take more memory than all other facts of a pod.
+_shared_group: Final = lru_cache(maxsize=1_024)(Group)
+
+
 class AntiTerm(NamedTuple):
     """A required anti-affinity term of placed pods. It keeps matching pods out of their topology domains."""
 
@@ -92,7 +97,7 @@ class PodFacts:
             requests=requests,
             scoring_cpu=cpu,
             scoring_memory=memory,
-            group=Group(
+            group=_shared_group(
                 meta.namespace, frozenset(meta.labels.items()), controller, going=meta.HasField("deletionTimestamp")
             ),
             host_ports=tuple(_host_ports(pod)),

@@ -20,6 +20,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.client.caches import Cache
+from controlplane.client.encoded_objects import EncodedObjects
 from controlplane.kube.labels import Labels, Predicate, compile_selector
 from controlplane.kube.network_policies import PeerGroup, as_network_policy, ingress_pod, peer_groups, policy_part_of
 from controlplane.kube.objects import pod_is_finished, queue_key
@@ -106,8 +107,8 @@ class PolicyIndex:
         #: The state at the start of the last update. The first three are by namespace.
         self._policies: defaultdict[str, dict[str, _Policy]] = defaultdict(dict)
         self._labels: dict[str, Labels] = {}
-        self._pods: defaultdict[str, dict[str, Pod]] = defaultdict(dict)
-        self._pods_on: defaultdict[str, dict[str, Pod]] = defaultdict(dict)
+        self._pods: defaultdict[str, EncodedObjects[str, Pod]] = defaultdict(lambda: EncodedObjects(Pod))
+        self._pods_on: defaultdict[str, EncodedObjects[str, Pod]] = defaultdict(lambda: EncodedObjects(Pod))
         self._groups: dict[str, _Group] = {}
         self._groups_in: defaultdict[str, set[_Group]] = defaultdict(set)
         self._subscribers: dict[str, set[_Subscriber]] = {}
@@ -144,7 +145,7 @@ class PolicyIndex:
         pod = new or old or Pod()
         if pod.spec.nodeName or (old is not None and old.spec.nodeName):  # a restore can unbind a pod
             is_placed = new is not None and bool(new.spec.nodeName) and not pod_is_finished(new)
-            self._new_pods[pod.metadata.namespace, pod.metadata.uid] = new if is_placed else None
+            self._new_pods[pod.metadata.namespace, pod.metadata.uid] = policy_part_of(pod) if is_placed else None
             self.changed.set()
 
     def node_changed(self, old: Node | None, new: Node | None) -> None:
@@ -178,7 +179,9 @@ class PolicyIndex:
             if not self._policies[namespace]:
                 del self._policies[namespace]
         for namespace in {namespace for namespace, _ in policies}:
-            due.update(pod.spec.nodeName for pod in self._pods.get(namespace, {}).values())
+            for pod in self._pods.get(namespace, {}).values():
+                await turns.give()
+                due.add(pod.spec.nodeName)
         for node in (due | changed.keys()) & self._subscribers.keys():
             await turns.give()
             await self._serve(node, changed.get(node, set()), turns)
@@ -195,7 +198,8 @@ class PolicyIndex:
                 del self._pods_on[node]
         if pod is not None:
             nodes.add(node := pod.spec.nodeName)
-            self._pods[namespace][uid] = self._pods_on[node][uid] = pod
+            self._pods[namespace][uid] = pod
+            self._pods_on[node][uid] = pod
         elif not self._pods[namespace]:
             del self._pods[namespace]
         return nodes
@@ -227,7 +231,7 @@ class PolicyIndex:
 
     async def _serve(self, node: str, changed: set[str], turns: CooperativeLoop) -> None:
         """Update the followers of a node. ``changed`` has the uids of its changed pods."""
-        pods = self._pods_on.get(node, {})
+        pods = dict(self._pods_on.get(node, {}))
         topics: set[Topic] = set()
         for namespace in {pod.metadata.namespace for pod in pods.values()} & self._policies.keys():
             labels = [pod.metadata.labels for pod in pods.values() if pod.metadata.namespace == namespace]
