@@ -252,7 +252,8 @@ class _Probes:
         container = {
             "name": "main",
             "image": "host",
-            "command": [sys.executable, "-IS", "-c", _SERVER],
+            # A pod has its own /tmp, which would hide a virtual environment there.
+            "command": [str(Path(sys.executable).resolve()), "-IS", "-c", _SERVER],
             "env": [own_ip],
         }
         probe = {"readinessProbe": {"tcpSocket": {"port": _PORT}, "periodSeconds": 1}}
