@@ -54,6 +54,7 @@ from chaos.run.search import FaultSearch
 from chaos.run.soak import soak
 from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, reading, verify
 from chaos.workload.load import Rates
+from controlplane.base.capacity import usable_cores
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.bring_up import bring_up
@@ -75,7 +76,6 @@ from controlplane.client.endpoints import parse_endpoints
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.spec import HOSTS, STORE_VARIABLE, STORES
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.testing.operators.capacity import usable_cores
 
 __all__ = ["chaos", "reached", "running"]
 

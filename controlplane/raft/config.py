@@ -31,7 +31,7 @@ class MemberConfig:
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Timers and sizes of one replica's Raft.
+    """Timers and sizes of one replica's Raft. ``timeouts`` stretches the timeouts while a voter is slow.
 
     Attributes:
         heartbeat_ms: how often a leader sends a message if it has nothing else to send. See also

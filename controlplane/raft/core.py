@@ -435,7 +435,7 @@ class Core:
         due = min(self.engine.next_wake(), self._reads.next_wake())
         if (deadline := self._proposals.next_deadline()) is not None:
             due = min(due, deadline)
-        resend = self._proposals.next_resend(self.config.resend_ms / 1000)
+        resend = self._proposals.next_resend(self.engine.timeouts.factor * self.config.resend_ms / 1000)
         if resend is not None and self._route() is not None:
             due = min(due, resend)
         if self.waits_until:
@@ -708,7 +708,8 @@ class Core:
         messages: list[tuple[int, raft_pb2.RaftMessage]] = []
         waits, self.waits_until = bool(self.waits_until), 0.0
         if (route := self._route()) is not None:
-            for frame in self._proposals.forward(route, now, self.config.resend_ms / 1000):
+            resend_s = self.engine.timeouts.factor * self.config.resend_ms / 1000
+            for frame in self._proposals.forward(route, now, resend_s):
                 message = raft_pb2.RaftMessage(term=self.engine.term)
                 message.forward.proposals.extend(frame)
                 message.forward.patient = waits

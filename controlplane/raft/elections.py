@@ -11,6 +11,7 @@ These rules extend the library's own elections. The numbers are sections of Onga
   split. A replica that refuses because its own log is longer holds a pre-vote at once.
 * A replica whose disk was slow a moment ago stands late, so that another one wins.
 * A voter's vote is counted once in each term.
+* All times grow while a voter is slow (``timeouts``), and a replica does not count the time for which it was late.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.library import NEVER_S, LibraryRaft, Peer
 from controlplane.raft.membership import Memberships
+from controlplane.raft.timeouts import Timeouts
 from controlplane.raft.types import Member, RaftRole
 
 #: How long a leader tries to tell a removed member of its removal.
@@ -141,14 +143,14 @@ class LeaderWatch:
     """Tracks whether the leader is alive, as far as this replica's clock and links show.
 
     Args:
-        alive_s: how long a leader counts as alive after its last message.
+        timeouts: a leader counts as alive for the shortest election timeout after its last message.
         grace_s: for this time after a leader was reported dead, its messages do not show that it is alive, because it
             may have sent them before its death.
     """
 
-    def __init__(self, clock: Clock, *, alive_s: float, grace_s: float) -> None:
+    def __init__(self, clock: Clock, timeouts: Timeouts, *, grace_s: float) -> None:
         self._clock = clock
-        self._alive_s = alive_s
+        self._timeouts = timeouts
         self._grace_s = grace_s
         self._heard_at = float("-inf")
         self._died_at: dict[int, float] = {}
@@ -172,6 +174,11 @@ class LeaderWatch:
         """Record that the peer's address refuses connections. This is only a hint that the peer is dead."""
         self._died_at.setdefault(peer_id, self._clock.monotonic())
 
+    def on_standing(self, peer_id: int, term: int) -> None:
+        """Handle a pre-vote. If the leader itself asks, it has stepped down or restarted."""
+        if self.heard == (term, peer_id):
+            self._heard_at = float("-inf")
+
     def on_connected(self, peer_id: int) -> None:
         self._died_at.pop(peer_id, None)
 
@@ -184,7 +191,7 @@ class LeaderWatch:
         return (
             heard_term == term
             and leader not in self._died_at
-            and self._clock.monotonic() - self._heard_at < self._alive_s
+            and self._clock.monotonic() - self._heard_at < self._timeouts.usual_s * self._timeouts.factor
         )
 
 
@@ -271,7 +278,7 @@ class Elections:
         self._send = send
         self._votes: tuple[int, set[int]] = (0, set())
         self._hastened_retries = 0
-        self.watch = LeaderWatch(clock, alive_s=config.election_min_ms / 1000, grace_s=2 * config.heartbeat_ms / 1000)
+        self.watch = LeaderWatch(clock, engine.timeouts, grace_s=2 * config.heartbeat_ms / 1000)
         self._pre_votes = PreVotes()
         #: Connected peers whose version does not know pre-votes. They count as supporters.
         self._without_pre_vote: set[int] = set()
@@ -403,14 +410,24 @@ class Elections:
         else:
             engine.election_deadline += min(2 * seconds, _EXCUSED_MAX_S)
 
+    def excuse(self, seconds: float) -> None:
+        """Extend the timeouts by a time for which this replica was late. Its peers' messages may still be unread."""
+        engine, now = self._engine, self._clock.monotonic()
+        engine.extend_deadline(seconds, now)
+        self.watch.extend_deadline(seconds, now)
+        if engine.leader_node is not None and self.follows(engine.leader_node):
+            latest = now + engine.timeouts.usual_s * engine.timeouts.factor
+            engine.election_deadline = max(engine.election_deadline, min(engine.election_deadline + seconds, latest))
+
     def note_slow_disk(self) -> None:
         """Stand later than the other replicas for a while, because every write would wait for this disk."""
         self._reluctant_until = self._clock.monotonic() + _RELUCTANT_S
 
     def pull_in(self, min_ms: int, max_ms: int, *, keep_earlier: bool = True) -> None:
-        """Set the election deadline to a random time between ``min_ms`` and ``max_ms`` from now. With ``keep_earlier``,
-        an earlier deadline stays."""
-        deadline = self._clock.monotonic() + (min_ms + (max_ms - min_ms) * self._rand.random()) / 1000
+        """Set the election deadline to a random time between ``min_ms`` and ``max_ms`` from now, stretched by the
+        factor of the timeouts. With ``keep_earlier``, an earlier deadline stays."""
+        wait_ms = self._engine.timeouts.factor * (min_ms + (max_ms - min_ms) * self._rand.random())
+        deadline = self._clock.monotonic() + wait_ms / 1000
         if keep_earlier:
             deadline = min(deadline, self._engine.election_deadline)
         self._engine.election_deadline = deadline
@@ -420,7 +437,10 @@ class Elections:
     def on_pre_vote(self, peer_id: int, term: int, ask: raft_pb2.PreVote) -> None:
         engine = self._engine
         last_index, last_term = self._standing()
-        is_vacant = term + 1 > engine.term and not self._leader_lives()
+        self.watch.on_standing(peer_id, term)
+        # A slow replica may read the answer that wins its own pre-vote, and a peer's question, in the same step.
+        stands = self._pre_votes.won(engine.term, self._peers.voters, willing=self._without_pre_vote)
+        is_vacant = term + 1 > engine.term and not self._leader_lives() and not stands
         granted = is_vacant and (ask.last_term, ask.last_index) >= (last_term, last_index)
         if (
             granted
@@ -505,7 +525,8 @@ class Elections:
     def _give_way(self) -> None:
         """Give a peer whose pre-vote was granted the time to ask for the vote."""
         engine, config = self._engine, self._config
-        is_soon = engine.election_deadline < self._clock.monotonic() + config.hastened_retry_min_ms / 1000
+        soon_s = engine.timeouts.factor * config.hastened_retry_min_ms / 1000
+        is_soon = engine.election_deadline < self._clock.monotonic() + soon_s
         # Only once, so that a peer that can never win does not keep this replica from standing.
         if is_soon and not engine.asked_to_stand and not self._gave_way:
             self._gave_way = True

@@ -105,6 +105,7 @@ class Engine(LibraryRaft):
             self, self._peers, self._elections, memberships, member_id=member_id, send=self._send
         )
         self._links.send = self._replication.translate
+        self.excuse = self._elections.excuse
         self.answer_heartbeat = self._replication.answer_heartbeat
         self.note_acknowledgement = self._replication.note_acknowledgement
         self.only_extends_log = self._replication.only_extends_log
@@ -170,8 +171,10 @@ class Engine(LibraryRaft):
         return self.match_index_of(self._peers[peer_id])
 
     def heard_within(self, peer_id: int, seconds: float) -> bool:
-        """Whether the peer is connected and has answered this leader within the last ``seconds``."""
+        """Whether the peer is connected and has answered this leader within the last ``seconds``, which are
+        stretched like all timeouts."""
         at = self.answered_at(self._peers[peer_id])
+        seconds *= self.timeouts.factor
         return at is not None and self._clock.monotonic() - at < seconds and peer_id in self._peers.connected
 
     @property
@@ -504,7 +507,7 @@ class LeaderTransfer:
         leader may append writes again."""
         if engine.term != self.term or now >= self.deadline:
             return True
-        due = now - self._asked_at >= self._resend_s
+        due = now - self._asked_at >= self._resend_s * engine.timeouts.factor
         if self.wanted is None and due:
             # Choose a new target until a peer has been asked. So the first voter with the whole log is chosen, even if
             # others are slow.
@@ -518,7 +521,7 @@ class LeaderTransfer:
             return True
         if not self.closing and engine.lag(self.target) <= self._reach:
             self.closing = True
-            self.deadline = min(self.deadline, now + self._patience_s)
+            self.deadline = min(self.deadline, now + self._patience_s * engine.timeouts.factor)
         if self.closing and due and engine.transfer_leadership(self.target):
             self._asked_at = now
             self._asks += 1

@@ -17,6 +17,7 @@ import _socket
 import logging
 import socket
 from collections.abc import Callable
+from functools import partial
 from operator import attrgetter
 from types import FunctionType, MethodType
 from typing import Any, Final
@@ -31,6 +32,7 @@ from controlplane.base.rand import Rand
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.log import Entry
 from controlplane.raft.storage import RaftJournal
+from controlplane.raft.timeouts import Timeouts
 from controlplane.raft.types import RaftRole
 
 #: First byte of a log entry that holds a batch of writes. The library defines the number.
@@ -177,6 +179,13 @@ def configuration(c: RaftConfig) -> Any:
     )
 
 
+def _stretch(settings: Any, c: RaftConfig, factor: float) -> None:
+    """Multiply the timeouts in the library's configuration, which the library reads at each use."""
+    settings.raftMinTimeout = factor * c.election_min_ms / 1000
+    settings.raftMaxTimeout = factor * c.election_max_ms / 1000
+    settings.leaderFallbackTimeout = factor * c.step_down_ms / 1000
+
+
 #: Roles, by the library's numbers.
 _ROLES: Final = (RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER)
 
@@ -222,7 +231,9 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         self.term_at: Callable[[int], int | None] = journal.term_at
         self._log = LibraryLog(journal)
         begin = give_methods_of_its_own(self, self._log, clock, rand)
-        begin(Peer(member_id), [], configuration(config), nodeClass=Peer, transport=self._links)
+        settings = configuration(config)
+        self.timeouts = Timeouts(config.election_min_ms / 1000, partial(_stretch, settings, config))
+        begin(Peer(member_id), [], settings, nodeClass=Peer, transport=self._links)
 
     def __dir__(self) -> list[str]:
         """Return no names. The library searches all names of an object for replicated methods, which this class does

@@ -73,7 +73,7 @@ class Reads:
         """``first_seq`` must differ between two runs of a replica, because an answer to a request of an earlier run
         does not cover the reads of this run."""
         self._voters = frozenset(peer_ids)
-        self._resend_s = 2 * config.heartbeat_ms / 1000
+        self._usual_resend_s = self._resend_s = 2 * config.heartbeat_ms / 1000
         self._seq = itertools.count(first_seq)
         self._order = itertools.count()
         self._waiting: list[_Waiter] = []
@@ -120,6 +120,7 @@ class Reads:
         out: list[tuple[int, raft_pb2.RaftMessage]] = []
         if not (self._waiting or self._requests or self._asked or self._round):
             return out
+        self._resend_s = self._usual_resend_s * engine.timeouts.factor
         if engine.is_leader:
             self._take_back_question()
             self._lead(engine, now, out)

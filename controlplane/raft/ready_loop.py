@@ -37,6 +37,7 @@ class ReadyLoop:
         released: called after the messages and answers of a step have been sent.
         attend: called between two steps, to do other work. If it returns an awaitable, the loop awaits it.
         spacing: chooses the pause between two entries. None means no pause.
+        before_step: called before each step.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class ReadyLoop:
         released: Callable[[Ready], None],
         attend: Callable[[Ready], Awaitable[object] | None],
         spacing: Spacing | None = None,
+        before_step: Callable[[], None] = lambda: None,
     ) -> None:
         self._core = core
         self._storage = storage
@@ -61,6 +63,7 @@ class ReadyLoop:
         self._released = released
         self._attend = attend
         self._spacing = spacing
+        self._before_step = before_step
         self._kicked = False
         self._sleeper: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -131,6 +134,7 @@ class ReadyLoop:
         core, journal, pace_s = self._core, self._storage.journal, self._config.pace_ms / 1000
         while not stopping():
             self._kicked, began_s = False, self._clock.monotonic()
+            self._before_step()
             ready = core.step()
             if ready.batched and self._spacing is not None:
                 pause_s = self._spacing.after_entry(ready.batched, began_s)

@@ -51,6 +51,7 @@ from controlplane.raft.snapshot_tasks import SnapshotTasks
 from controlplane.raft.snapshot_transfer import SnapshotTransfer
 from controlplane.raft.spacing import Spacing
 from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage, supersede
+from controlplane.raft.timeouts import Lateness, Processor
 from controlplane.raft.types import (
     LeadershipListener,
     LogTail,
@@ -127,6 +128,7 @@ class Replica:
         address: the address at which peers reach this replica. None means the address in the list of members.
         reserve_bytes: the disk space that is reserved for the log: see LogReserve.
         busy_s: see Spacing. None means that entries are never spaced.
+        processor: see Lateness. None means that the kernel reports nothing.
     """
 
     def __init__(
@@ -152,6 +154,7 @@ class Replica:
         address: str | None = None,
         reserve_bytes: int = 0,
         busy_s: Callable[[], float] | None = None,
+        processor: Processor | None = None,
     ) -> None:
         config.validate()
         self._config = config
@@ -185,6 +188,8 @@ class Replica:
         self._disk: OpenDisk | None = None
         self._reserve = LogReserve(data_dir, reserve_bytes) if reserve_bytes else None
         self._spacing = None if busy_s is None else Spacing(busy_s)
+        self._processor = processor or Processor(lambda: 0.0, lambda now_s: 0.0)
+        self._measuring: asyncio.Task[None] | None = None
         self._refilling: asyncio.Task[None] | None = None
         self._storage: Storage | None = None
         self._core: Core | None = None
@@ -280,7 +285,10 @@ class Replica:
                 clock=self._clock,
                 io=self._io,
             )
-            known = self._core.engine.memberships.active.get(self._me.id) or self._me
+            engine = self._core.engine
+            lateness = Lateness(engine.timeouts, self._processor, self._clock, engine.excuse)
+            self._measuring = asyncio.create_task(lateness.run(self._is_recovering), name="raft-lateness")
+            known = engine.memberships.active.get(self._me.id) or self._me
             self._links = PeerLinks(
                 cluster_id=self._cluster_id,
                 me=PeerAddress(self._me.id, self._me.name, self._address or known.peer_address),
@@ -296,6 +304,7 @@ class Replica:
                 listen=self._listen,
                 listener=self._listener,
                 elsewhere={m.name: m.peer_address for m in self._settings},
+                stretch=engine.timeouts.round_trip_s,
             )
             self.serve(CHANNEL, self._changes.serve)
             for channel, handler in self._handlers.items():
@@ -314,10 +323,11 @@ class Replica:
                 config=self._config,
                 clock=self._clock,
                 sync_thread=self._sync_thread,
-                send=self._links.send,
+                send=self._send,
                 released=self._released,
                 attend=self._snapshot_tasks.attend,
                 spacing=self._spacing,
+                before_step=lateness.check,
             )
             self._directory.follow(self._links)
             await self._links.start()
@@ -333,6 +343,16 @@ class Replica:
         with uncollected():
             await self._recover(self._loop)
         self._say("replica started")
+
+    def _is_recovering(self) -> bool:
+        return self._the_core().recovering
+
+    def _send(self, peer_id: int, message: raft_pb2.RaftMessage) -> bool:
+        assert self._core is not None
+        assert self._links is not None
+        if delay_ms := self._core.engine.timeouts.delay_ms:
+            message.delay_ms = delay_ms
+        return self._links.send(peer_id, message)
 
     async def _refill(self, reserve: LogReserve, storage: Storage) -> None:
         while True:
@@ -438,8 +458,9 @@ class Replica:
         return await asyncio.get_running_loop().run_in_executor(self._snapshot_thread, operation)
 
     def _close_files(self) -> None:
-        if self._refilling is not None:
-            self._refilling.cancel()
+        for task in (self._refilling, self._measuring):
+            if task is not None:
+                task.cancel()
         if self._reserve is not None:
             self._reserve.close()
         self._sync_thread.shutdown()
@@ -557,6 +578,8 @@ class Replica:
         if self.failed.done():
             return  # the state may be the result of half a change
         try:
+            if message.delay_ms and peer_id in (engine := self._the_core().engine).voters:
+                engine.timeouts.reported(message.delay_ms, self._clock.monotonic(), passes_on=engine.is_leader)
             self._loop.receive(peer_id, message, size_bytes)
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
             self._fail(error)

@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 
 from controlplane.api.operator import OperatorService
 from controlplane.api.replica_group import ReplicaGroup
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import MIB
@@ -44,6 +45,7 @@ from controlplane.raft.config import RaftConfig, make_members
 from controlplane.raft.membership import Founding
 from controlplane.raft.replica import Replica
 from controlplane.raft.spacing import runnable_s
+from controlplane.raft.timeouts import Processor
 from controlplane.raft.types import RaftHandle, RaftLogReader
 from controlplane.recovery import quarantine
 from controlplane.recovery.readability import read_encryption, why_unreadable
@@ -268,6 +270,7 @@ class EmbeddedBackend:
             address=config.me.peer if self._knows_its_address else None,
             reserve_bytes=config.disk_reserve_bytes,
             busy_s=runnable_s,
+            processor=Processor(runnable_s, slow_step_s),
         )
         self.group = self.log = self.raft
         self.kv = LocalKV(

@@ -40,6 +40,7 @@ from controlplane.base.identity import IdentityError
 from controlplane.base.limits import FRAME_BYTES_MAX
 from controlplane.base.listener import Listener
 from controlplane.base.options import split_address
+from controlplane.base.patience import Stopwatch, within
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import (
@@ -77,6 +78,8 @@ _WAYS_OUT = {
     errno.EADDRNOTAVAIL: "this machine does not have it. Give the one that it has in --initial-cluster, or, if peers "
     "reach it there all the same, say with --listen-peer where to listen",
 }
+#: The limit for TLS on an accepted connection is fixed, so it is as long as the longest stretched limit.
+_TLS_TIMEOUT_S = 20.0
 _HANDSHAKE_TIMEOUT_S = 5.0
 _DIAL_TIMEOUT_S = 1.0
 _BACKOFF_MIN_S = 0.02
@@ -128,6 +131,7 @@ class PeerLinks:
         listen: the ``host:port`` to bind. The default is the address of ``me``.
         elsewhere: name of a member -> an additional ``host:port`` to try.
         listener: creates the listener. The simulation replaces it, because it has its own network.
+        stretch: returns the present time limit, given the usual one and the time. It grows while a replica is slow.
     """
 
     def __init__(
@@ -148,7 +152,9 @@ class PeerLinks:
         listen: str | None = None,
         elsewhere: Mapping[str, str] | None = None,
         listener: Callable[..., Listener] = Listener,
+        stretch: Callable[[float, float], float] = lambda usual_s, now_s: usual_s,
     ) -> None:
+        self._stretch = stretch
         self._me = me
         self._peers = {peer.id: peer for peer in peers}
         self._newcomers: dict[int, PeerAddress] = {}
@@ -176,7 +182,7 @@ class PeerLinks:
             lambda: cast(asyncio.Protocol, PeerConnection(self._on_incoming_frame, self._on_accepted)),
             context,
             handshakes_max=_UNIDENTIFIED_MAX,
-            handshake_timeout_s=_HANDSHAKE_TIMEOUT_S,
+            handshake_timeout_s=_TLS_TIMEOUT_S,
         )
         self._unidentified: set[PeerConnection] = set()
         self._incoming: dict[int, PeerConnection] = {}
@@ -309,11 +315,12 @@ class PeerLinks:
             called.clear()
             places = self._places(peer)
             place = replace(peer, address=places[attempt % len(places)])
+            limit_s = self._limit_s(_DIAL_TIMEOUT_S)
             try:
-                connection = await self._dial(place)
+                connection = await self._dial(place, limit_s)
             except TimeoutError:
                 just_lost = False
-                self._unreached[peer.id] = f"no answer from {place.address} in {_DIAL_TIMEOUT_S:g} s" + (
+                self._unreached[peer.id] = f"no answer from {place.address} in {limit_s:.2g} s" + (
                     "; it reaches us, so its peer port seems closed by a firewall" if peer.id in self._incoming else ""
                 )
             except (ssl.SSLError, IdentityError) as error:  # another process uses the address
@@ -338,13 +345,16 @@ class PeerLinks:
                 continue
             await wait_event(called, self._clock, backoff.next_s() * (0.5 + self._rand.random()))
 
+    def _limit_s(self, usual_s: float) -> float:
+        return self._stretch(usual_s, self._clock.monotonic())
+
     def _places(self, peer: PeerAddress) -> list[str]:
         """The addresses of a peer in the order to try them: the one that it sent itself, the one in the member list,
         and the one in the settings."""
         known = (self._said.get(peer.id, ""), peer.address, self._elsewhere.get(peer.name, ""))
         return list(dict.fromkeys(filter(None, known)))
 
-    async def _dial(self, peer: PeerAddress) -> PeerConnection:
+    async def _dial(self, peer: PeerAddress, limit_s: float) -> PeerConnection:
         """Connect to a peer and complete the handshake. Raises OSError or TimeoutError, or FrameError if the peer
         refuses."""
         host, port = replace(peer, address=self._dials.get(peer.address, peer.address)).split()
@@ -359,20 +369,18 @@ class PeerLinks:
             else:
                 raise FrameError(f"unexpected {frame.WhichOneof('kind')} on a dialled connection")
 
-        connection: PeerConnection | None = None
+        async def greet() -> None:
+            context = self._tls.client if self._tls is not None else None
+            protocol = cast(asyncio.Protocol, connection)
+            await asyncio.get_running_loop().create_connection(lambda: protocol, host, port, ssl=context)
+            if self._tls is not None and not self._handshake.is_holder(peer.id, (holder := connection.holder()).name):
+                raise IdentityError(f"{peer.address} has the certificate of {holder}, not of {peer.name}")
+            connection.send(Frame(hello=self._handshake.hello(peer.id)))
+            await _first(welcome, connection.lost)
+
+        connection = PeerConnection(on_frame, lambda c: None)
         try:
-            async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                loop = asyncio.get_running_loop()
-                context = self._tls.client if self._tls is not None else None
-                connection = PeerConnection(on_frame, lambda c: None)
-                protocol = cast(asyncio.Protocol, connection)
-                await loop.create_connection(lambda: protocol, host, port, ssl=context)
-                if self._tls is not None and not self._handshake.is_holder(
-                    peer.id, (holder := connection.holder()).name
-                ):
-                    raise IdentityError(f"{peer.address} has the certificate of {holder}, not of {peer.name}")
-                connection.send(Frame(hello=self._handshake.hello(peer.id)))
-                await _first(welcome, connection.lost)
+            await within(self._clock, limit_s, greet())
             if not welcome.done():
                 raise ConnectionResetError(f"{peer.name} closed the connection during the handshake")
             if self._is_distrusted(connection):
@@ -387,8 +395,7 @@ class PeerLinks:
                 raise FrameError(f"{peer.address} is member {ack.member_id:x}, not {peer.name} ({peer.id:x})")
             await self._builds.check(connection, ack)
         except BaseException:
-            if connection is not None:
-                connection.abort()
+            connection.abort()
             raise
         connection.peer_id, connection.epoch = peer.id, ack.epoch
         connection.sent_bytes = SENT_BYTES.labels(f"{peer.id:x}")
@@ -416,17 +423,17 @@ class PeerLinks:
     async def _ping(self, connection: PeerConnection) -> None:
         """Send pings until the peer has been silent for too long. Its host may be down, or a firewall may have dropped
         the connection."""
-        while self._clock.monotonic() - connection.heard_at < _SILENCE_MAX_S:
+        now = self._clock.monotonic()
+        silence = Stopwatch(now, step_s=_PING_PERIOD_S)
+        while silence.read(now) < (limit_s := self._limit_s(_SILENCE_MAX_S)):
             self._ping_seq += 1
-            self._pings = {s: t for s, t in self._pings.items() if self._clock.monotonic() - t < _SILENCE_MAX_S}
-            self._pings[self._ping_seq] = self._clock.monotonic()
+            self._pings = {s: t for s, t in self._pings.items() if now - t < limit_s}
+            self._pings[self._ping_seq] = now
             connection.send(Frame(ping=Ping(seq=self._ping_seq)))
-            began_at = self._clock.monotonic()
             await self._clock.sleep(_PING_PERIOD_S)
-            # Do not count the time during which this process was suspended or busy, because it could
-            # not read the connection then.
+            if connection.heard_at >= now:
+                silence = Stopwatch(connection.heard_at, step_s=_PING_PERIOD_S)
             now = self._clock.monotonic()
-            connection.heard_at = min(now, connection.heard_at + max(0.0, now - began_at - _PING_PERIOD_S))
 
     def _is_distrusted(self, connection: PeerConnection) -> bool:
         tls = connection.tls() if self._tls is not None else None
@@ -462,7 +469,7 @@ class PeerLinks:
         self._spawn(self._watch_accepted(connection)).add_done_callback(lambda _: connection.abort())
 
     async def _watch_accepted(self, connection: PeerConnection) -> None:
-        sleeper = asyncio.ensure_future(self._clock.sleep(_HANDSHAKE_TIMEOUT_S))
+        sleeper = asyncio.ensure_future(self._clock.sleep(self._limit_s(_HANDSHAKE_TIMEOUT_S)))
         try:
             await _first(sleeper, connection.lost)
             if connection in self._unidentified:

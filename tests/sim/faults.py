@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 from controlplane.base.errors import StatusError, StorageError
@@ -73,6 +74,7 @@ class Faults:
             "compact": self._compact,
             "members": self._members,
             "stop": self._stop_one,
+            "throttle": self._throttle,
         }
         self._acts = [(name, act) for name, act in acts.items() if name in options.faults]
         checks.on_ack = self._on_ack
@@ -104,6 +106,7 @@ class Faults:
             node.disk.capacity_bytes = 1 << 40
             node.disk.sync_failures, node.disk.fails_at = 0, None
             node.slow_sync_s = None
+            node.throttle(1)
             if not node.alive:
                 self._restart(node)
 
@@ -159,6 +162,14 @@ class Faults:
 
     def _pause(self) -> None:
         (self._leader() if self._chance(0.5) else self._any()).pause(self._between(0.05, 2.5))
+
+    def _throttle(self) -> None:
+        cores, is_quota = self._between(0.1, 0.4), self._chance(0.5)
+        for node in self._nodes if self._chance(0.5) else [self._any()]:
+            node.throttle(cores, is_quota=is_quota)
+            if node.alive:
+                node.loop.work(self._between(0.0, 0.05))
+            self._s.after(self._between(0.5, 2.5), partial(node.throttle, 1))
 
     def _wall(self) -> None:
         node = self._any()

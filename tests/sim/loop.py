@@ -4,6 +4,8 @@ This module manages a process's callbacks, timers and helper threads. A pause de
 The loop's time is the process's own clock, whose rate may be wrong. Production code runs on it unchanged, with
 asyncio's own tasks and futures.
 
+Work takes no time, unless the processor is slow (``slowdown``). Then each callback takes a fixed time.
+
 Helper threads (``run_in_executor``) are simulated by their effect: each operation happens as a whole, some time after
 the request, and one at a time for each executor. :meth:`SimLoop.unfinished` returns those that death interrupts.
 """
@@ -25,6 +27,8 @@ __all__ = ["Network", "SimLoop"]
 
 #: The duration of one loop iteration, so that time also passes for tasks that only yield.
 _ROUND_S = 0.00001
+#: The processor time of one callback on a slow processor.
+_CALLBACK_S = 0.0001
 #: The maximum number of iterations without any waiting. No correct code here works for so long.
 _SPINS_MAX = 5_000
 
@@ -59,6 +63,10 @@ class SimLoop(_Loop):
         self.operation_s: Callable[[], float] = lambda: 0.0
         #: Called when the machine stops in the middle of a disk operation.
         self.on_power_loss: Callable[[], None] = lambda: None
+        #: How many times as long as usual all work takes.
+        self.slowdown = 1.0
+        #: The time for which the process has run or waited for a processor. A pause does not count.
+        self.runnable_s = 0.0
         self._s = scheduler
         self.network = network
         self._ready: deque[asyncio.Handle] = deque()
@@ -73,6 +81,11 @@ class SimLoop(_Loop):
     def pause(self, until_s: float) -> None:
         """Pause the process, as with SIGSTOP, until this virtual time in seconds."""
         self._paused_until = max(self._paused_until, until_s)
+
+    def work(self, processor_s: float) -> None:
+        """Block the loop with a step that needs this much processor time."""
+        self.runnable_s += processor_s * self.slowdown
+        self.pause(max(self._s.now, self._paused_until) + processor_s * self.slowdown)
 
     @property
     def paused(self) -> bool:
@@ -138,6 +151,8 @@ class SimLoop(_Loop):
             self._s.at(self._paused_until, self._run)
             return
         ready = self._ready
+        if self.slowdown > 1:
+            self.work(_CALLBACK_S * len(ready))
         outer = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:

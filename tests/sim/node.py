@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from controlplane.base.errors import CorruptStateError, RemovedError, StorageError
+from controlplane.base.long_steps import LONG_S
 from controlplane.base.options import Retention
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.calls import Caller, LeaderGuard
@@ -26,6 +27,7 @@ from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.core import Core, Ready
 from controlplane.raft.replica import Replica
+from controlplane.raft.timeouts import Processor
 from controlplane.raft.types import Member, RaftRole
 from controlplane.store.auth import ROOT
 from controlplane.store.store import Store
@@ -128,6 +130,7 @@ class SimNode:
         self.sync_s = sync_s
         #: The duration of disk operations while the disk is slow, also after a restart. None: the disk is not slow.
         self.slow_sync_s: tuple[float, float] | None = None
+        self._slowdown, self._slow_step_s = 1.0, 0.0
         #: The number of messages that were handled during a slow sync, by the replica's role at that time.
         self.during_sync: Counter[RaftRole] = Counter()
         self._breakage = breakage
@@ -172,6 +175,7 @@ class SimNode:
         self._s.note("start", self.name)
         self.clock = NodeClock(self._s, self._s.between(1_000, 9_000), self._s.between(0.999, 1.001))
         self.loop = loop = SimLoop(self._s, self.clock, self.name, self._net)
+        loop.slowdown = self._slowdown
         loop.operation_s = self._operation_s
         loop.on_power_loss = self.stop_in_power_loss
         if self._breakage.send_before_sync:
@@ -197,6 +201,7 @@ class SimNode:
             open_disk=lambda: self.disk,
             listener=SimPort,
             busy_s=self.clock.monotonic if self._busy else None,
+            processor=Processor(lambda: self.loop.runnable_s, lambda now_s: self._slow_step_s),
         )
         try:
             self.kv = LocalKV(
@@ -360,6 +365,15 @@ class SimNode:
             self._checks.leases.leader_paused(self._s.now, seconds)
         if self.alive:
             self.loop.pause(self._s.now + seconds)
+
+    def throttle(self, cores: float, *, is_quota: bool = True) -> None:
+        """Give the process only this share of a core, also after a restart. The process can read a quota, but it does
+        not know what other processes or a hypervisor take."""
+        self._s.note("throttle", self.name, cores)
+        self._slowdown = 1 / cores
+        self._slow_step_s = LONG_S / cores if is_quota and cores < 1 else 0.0
+        if self.alive:
+            self.loop.slowdown = self._slowdown
 
     # -- control from outside the simulation -------------------------------------------------------------------
 

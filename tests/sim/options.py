@@ -36,6 +36,7 @@ FAULTS = (
     "duplicate",  # frames are duplicated
     "stop",  # SIGTERM to one replica, mostly the leader, which transfers its leadership and stops
     "slow",  # every operation of some disks takes more than 250 ms for a while
+    "throttle",  # one replica or all get only a part of a core for a while, and have a long step
 )
 
 #: Faults that need a second replica: for a link, or as a survivor when one replica is lost for good.
@@ -100,10 +101,12 @@ def draw(seed: int) -> Options:
     def pick(*values: float) -> float:
         return values[rand.randint(0, len(values) - 1)]
 
-    faults = {name for name in FAULTS if name != "slow" and rand.random() < 0.4}
+    faults = {name for name in FAULTS if name not in ("slow", "throttle") and rand.random() < 0.4}
     # A new fault gets its own random source, so that the seeds which tests name keep their other options.
     if SeededRand(f"slow {seed}").random() < 0.4:
         faults.add("slow")
+    if SeededRand(f"throttle {seed}").random() < 0.2:
+        faults.add("throttle")
     if rand.random() < 0.5:
         faults.add("crash")
     if "members" in faults:

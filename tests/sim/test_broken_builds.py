@@ -418,10 +418,10 @@ BUILDS = {
     "shows the new value as the one before": Build(_inside(values_before_are_those_after), says="watch"),
     "renews leases without a quorum": Build(
         _inside(renewals_are_not_confirmed),
-        "pause",
+        "pause leader",
         says="lease",
-        first_seed=467,
-        options={"lease_clients": 8, "clients": 1, "think_s": 0.3, "intensity_s": 1.0, "faults_s": 9.0},
+        first_seed=6,
+        options={"lease_clients": 8, "clients": 1, "think_s": 0.3, "intensity_s": 0.5, "faults_s": 9.0},
     ),
     "lets a new leader expire every lease": Build(
         _inside(a_new_leader_counts_from_zero), "crash", says="lease", options=_LEASES

@@ -9,7 +9,7 @@ Starting the operator as its Deployment would:
     ``manifests`` reads files and kustomizations, ``installation`` prepares them, ``deployment`` finds the operator's
     pod, ``webhooks`` routes and certifies, and ``storage_classes`` adds classes. ``pod`` gives the process its
     variables and files, ``launcher`` mounts them, and ``output`` explains a failed start.
-One trial, in a process of its own (``workers``, ``worker``), as far as the ``capacity`` allows:
+One trial, in a process of its own (``workers``, ``worker``), as far as the machine's capacity allows:
     ``trial`` performs the steps as the ``user``. A ``rig`` joins the operator's ``process``, the ``relay`` between
     operator and API, the ``injections`` that disturb it, and the ``recorder`` of the store's history.
 The verdict, in pure functions:

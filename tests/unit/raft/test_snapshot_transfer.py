@@ -120,6 +120,7 @@ class FakeEngine:
     def __init__(self, *behind: int) -> None:
         self.is_leader, self.term, self.first_index = True, 7, INDEX
         self.behind = set(behind)
+        self.timeouts = SimpleNamespace(factor=1.0)
 
     def peer_alive(self, peer_id: int) -> None: ...
 

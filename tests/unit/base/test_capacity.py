@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.testing.operators.capacity import free_bytes, usable_cores
+from controlplane.base.capacity import free_bytes, usable_cores
 
 VERSION_2 = {
     "job/cpu.max": "50000 100000",

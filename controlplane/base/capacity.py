@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-__all__ = ["free_bytes", "usable_cores"]
+__all__ = ["free_bytes", "slow_step_s", "usable_cores"]
+
+#: The processor time of the longest usual step of an event loop.
+_STEP_S: Final = 0.05
+#: :func:`slow_step_s` reads the quota once in this time.
+_QUOTA_READ_S: Final = 2.0
 
 #: The files with the limit and the usage of memory, and the statistic of reclaimable memory, in cgroup v2 and v1.
 _MEMORY: Final = (
@@ -21,7 +28,23 @@ _MEMORY: Final = (
 
 def usable_cores(root: Path = Path("/")) -> float:
     """Return the number of processors, or the smallest quota of a control group if that is less."""
-    limits = [float(len(os.sched_getaffinity(0)))]
+    return min(float(len(os.sched_getaffinity(0))), _quota_cores(root))
+
+
+def slow_step_s(now_s: float) -> float:
+    """Return how long a step of an event loop can take under this process's quota, or 0 if the quota allows a whole
+    core. A quiet process stays within its quota, so no observed delay shows this before the first long step."""
+    cores = _recent_quota_cores(now_s // _QUOTA_READ_S)
+    return _STEP_S / cores if cores < 1 else 0.0
+
+
+@lru_cache(maxsize=1)
+def _recent_quota_cores(_period: float) -> float:
+    return _quota_cores(Path("/"))
+
+
+def _quota_cores(root: Path) -> float:
+    limits = [math.inf]
     for group in _groups(root, "cpu"):
         match _numbers(group, "cpu.max") or _numbers(group, "cpu.cfs_quota_us", "cpu.cfs_period_us"):
             case [quota, period] if quota > 0:

@@ -1,0 +1,121 @@
+"""Stretches Raft's timeouts while a voter is slow, by the rule of ``base.patience``.
+
+Each replica measures the delay of its own event loop, and writes it into its messages. The leader passes the longest
+delay on to all followers. So all replicas stretch their timeouts by the same factor, and the leader usually still steps
+down before a follower stands. A dead or frozen replica reports nothing, so its silence stretches no timeout.
+
+No safety depends on these timeouts: reads are confirmed by a majority, and the writes of controllers are fenced.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from controlplane.base.clock import Clock, until_tick_s
+from controlplane.base.patience import Patience, Stopwatch
+
+__all__ = ["Lateness", "Processor", "Timeouts"]
+
+#: The shortest election timeout grows to at most this time.
+_LONGEST_S: Final = 10.0
+#: The interval at which a replica measures its delay, and the number of measurements that it considers.
+_TICK_S: Final = 0.25
+_TICKS: Final = 8
+#: A timer may end this much later without showing that the process is late.
+_JITTER_S: Final = 0.06
+
+
+class Timeouts:
+    """The factor of all timeouts of one replica.
+
+    Args:
+        usual_s: the shortest election timeout in the settings.
+        on_change: called with the new factor.
+    """
+
+    def __init__(self, usual_s: float, on_change: Callable[[float], None]) -> None:
+        self.usual_s = usual_s
+        self._on_change = on_change
+        self._patience = Patience(longest_s=_LONGEST_S)
+        self.factor = 1.0
+        #: The delay that this replica writes into its messages. 0 while all timeouts are the usual ones.
+        self.delay_ms = 0
+
+    def measured(self, delay_s: float, now_s: float) -> None:
+        """Record this replica's own delay. The timeouts shrink only in this call."""
+        self._observe(delay_s, now_s)
+        self.delay_ms = round(1000 * min(delay_s, _LONGEST_S)) if self.factor > 1 else 0
+
+    def reported(self, delay_ms: int, now_s: float, *, passes_on: bool) -> None:
+        """Record a voter's delay. Only the leader passes it on, because an echo would keep the timeouts long."""
+        self._observe(delay_ms / 1000, now_s)
+        if passes_on:
+            self.delay_ms = max(self.delay_ms, delay_ms)
+
+    def round_trip_s(self, usual_s: float, now_s: float) -> float:
+        """Return the limit that replaces ``usual_s`` for an exchange in which both replicas may be delayed."""
+        return 2 * self._patience.limit_s(usual_s / 2, now_s)
+
+    def _observe(self, delay_s: float, now_s: float) -> None:
+        self._patience.answered(delay_s, now_s)
+        factor = self._patience.limit_s(self.usual_s, now_s) / self.usual_s
+        if factor != self.factor:
+            self.factor = factor
+            self._on_change(factor)
+
+
+class Processor(NamedTuple):
+    """What the kernel knows about a replica's processor time.
+
+    Attributes:
+        runnable_s: returns the seconds for which the event loop has run or waited for a processor.
+        slow_step_s: see ``base.capacity.slow_step_s``.
+    """
+
+    runnable_s: Callable[[], float]
+    slow_step_s: Callable[[float], float]
+
+
+class Lateness:
+    """Measures how late this replica's event loop is. Keep :meth:`run` running, and call :meth:`check` before a step.
+
+    Args:
+        excuse: called with the seconds for which this replica could not read its peers' messages.
+    """
+
+    def __init__(self, timeouts: Timeouts, processor: Processor, clock: Clock, excuse: Callable[[float], None]) -> None:
+        self._timeouts = timeouts
+        self._processor = processor
+        self._clock = clock
+        self._excuse = excuse
+        self._began_s = clock.monotonic()
+        self._stopwatch = Stopwatch(self._began_s, step_s=_TICK_S + _JITTER_S)
+        self._excused_s = 0.0
+
+    def check(self) -> None:
+        """Excuse the time that the stopwatch has left out since the last call."""
+        now_s = self._clock.monotonic()
+        late_s = now_s - self._began_s - self._stopwatch.read(now_s) - self._excused_s
+        if late_s > _JITTER_S:
+            self._excused_s += late_s
+            self._excuse(late_s)
+
+    async def run(self, is_starting: Callable[[], bool]) -> None:
+        """Measure until cancelled. The delays of a start do not count, because they end with it."""
+        clock, processor, usual_s = self._clock, self._processor, self._timeouts.usual_s
+        lags_s = deque([0.0] * _TICKS, maxlen=_TICKS)
+        while True:
+            now_s = clock.monotonic()
+            second_s, longest_s = sorted(lags_s)[-2:]
+            # One short lag is an accident. The quota predicts a lag that has not happened yet.
+            lag_s = longest_s if longest_s >= usual_s else second_s
+            self._timeouts.measured(max(lag_s, processor.slow_step_s(now_s)), now_s)
+            pause_s, runnable_s, was_starting = until_tick_s(clock, _TICK_S), processor.runnable_s(), is_starting()
+            await clock.sleep(pause_s)
+            self.check()
+            lag_s = clock.monotonic() - now_s - pause_s
+            if lag_s >= usual_s:  # a frozen process neither runs nor waits for a processor
+                lag_s = min(lag_s, processor.runnable_s() - runnable_s)
+            lags_s.append(0.0 if was_starting else lag_s)
