@@ -19,8 +19,8 @@ from controlplane.base.cooperative import CooperativeLoop
 
 __all__ = ["SharedRendering", "merged", "metrics_text"]
 
-#: Number of series that are formatted before other tasks can run. This takes a few milliseconds.
-_SERIES_PER_TURN: Final = 250
+#: Number of series that are formatted before other tasks can run. This takes less than a millisecond.
+_SERIES_PER_TURN: Final = 50
 _OF_A_PROCESS: Final = (b"process_", b"python_")
 #: After a rendering, the next one waits for this many times its duration, but not longer than the second number.
 _REST_FACTOR, _REST_S_MAX = 4, 1.0
@@ -93,8 +93,9 @@ async def metrics_text(registry: CollectorRegistry) -> bytes:
     turns = CooperativeLoop(SystemClock())
     for metric in registry.collect():
         series = iter(metric.samples)
-        # Only gauges have so many series. The series of a histogram or summary must be formatted together.
-        size = _SERIES_PER_TURN if metric.type == "gauge" else None
+        # Times of creation become a metric of their own, whose head each part would repeat.
+        is_whole = metric.type != "gauge" and any(one.name.endswith("_created") for one in metric.samples)
+        size = None if is_whole else _SERIES_PER_TURN
         head = True
         while (some := list(islice(series, size))) or head:
             part = Metric(metric.name, metric.documentation, metric.type)
@@ -115,30 +116,29 @@ def merged(own: bytes, other: bytes) -> bytes:
         other: the metrics of the other process. Its metrics about the process itself are ignored.
     """
     families = dict(_families(own))
-    for name, lines in _families(other):
+    for name, text in _families(other):
         if name.startswith(_OF_A_PROCESS):
             continue
         known = families.get(name)
-        families[name] = lines if known is None else _added(known, lines)
-    return b"".join(line for lines in families.values() for line in lines)
+        families[name] = text if known is None else _added(known, text)
+    return b"".join(b"# HELP %s\n" % text for text in families.values())
 
 
-def _families(text: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield the name and the lines of each metric. The first two lines are HELP and TYPE."""
-    name, lines = b"", list[bytes]()
-    for line in text.splitlines(keepends=True):
-        if line.startswith(b"# HELP "):
-            if lines:
-                yield name, lines
-            name, lines = line.split(b" ", 3)[2], []
-        lines.append(line)
-    if lines:
-        yield name, lines
+def _families(text: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the name and the text of each metric, without ``# HELP`` and the last line break. The text is not split
+    into lines, because that would block the event loop for long."""
+    for family in (b"\n" + text.removesuffix(b"\n")).split(b"\n# HELP ")[1:]:
+        yield family[: family.index(b" ")], family
 
 
-def _added(some: list[bytes], more: list[bytes]) -> list[bytes]:
+def _added(some: bytes, more: bytes) -> bytes:
+    if some.count(b"\n") < 2:  # only HELP and TYPE
+        return more
+    if more.count(b"\n") < 2:
+        return some
+    lines = some.split(b"\n")
     values: dict[bytes, float] = {}
-    for line in (*some[2:], *more[2:]):
+    for line in (*lines[2:], *more.split(b"\n")[2:]):
         series, _, value = line.rpartition(b" ")
         values[series] = values.get(series, 0.0) + float(value)
-    return [*some[:2], *(b"%s %s\n" % (series, repr(value).encode()) for series, value in values.items())]
+    return b"\n".join([*lines[:2], *(b"%s %s" % (series, repr(value).encode()) for series, value in values.items())])
