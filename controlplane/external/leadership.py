@@ -12,11 +12,14 @@ increments the term, so each leadership has a new term.
 from __future__ import annotations
 
 import logging
+import math
 from typing import Final
 
 from controlplane.api.stored.objects import mod_compare
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.patience import Patience
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.external import metrics
 from controlplane.external.connection import RETRIED
@@ -28,6 +31,9 @@ from controlplane.store.kv import KVStore
 
 _RENEWALS_PER_TTL: Final = 6
 _KEPT_BACK: Final = 0.1
+_TTL_S_MAX: Final = 20.0
+#: A renewal waits for this many steps of the event loop.
+_STEPS: Final = 3
 _RETRY_S: Final = 0.2
 _REVOKE_TIMEOUT_MS: Final = 1_000
 _CAMPAIGN_RETRY_S: Final = 0.1
@@ -39,6 +45,9 @@ class ReplicaLease:
     The process treats the lease as lost *before* the store can expire it. The time is measured on the process's own
     monotonic clock, from the moment when the last successful renewal was sent. A tenth of the TTL is subtracted as a
     reserve.
+
+    A process with a small quota of processor time asks for a longer TTL. etcd cannot change the TTL of a lease, so a
+    new quota takes effect with the next lease.
     """
 
     def __init__(self, kv: KVStore, *, ttl_s: int, clock: Clock) -> None:
@@ -57,8 +66,11 @@ class ReplicaLease:
         """
         while not self.id:
             sent_s = self._clock.monotonic()
+            patience = Patience(longest_s=_TTL_S_MAX)
+            patience.answered(_STEPS * slow_step_s(sent_s), sent_s)
+            ttl_s = math.ceil(patience.limit_s(self._ttl_s, sent_s))
             try:
-                granted = await self._kv.lease_grant(e.LeaseGrantRequest(TTL=self._ttl_s))
+                granted = await self._kv.lease_grant(e.LeaseGrantRequest(TTL=ttl_s))
             except StatusError as error:
                 if error.code not in RETRIED:
                     raise

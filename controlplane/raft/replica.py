@@ -710,6 +710,11 @@ class Replica:
         return self._directory is not None and self._directory.is_learner
 
     @property
+    def is_applying(self) -> bool:
+        """Whether this replica is in the middle of a large entry."""
+        return self._core is not None and self._core.engine.applying.is_paused
+
+    @property
     def leads(self) -> bool:
         return self._core is not None and self._core.engine.term_committed
 

@@ -2,6 +2,9 @@
 
 The replica proves once a second that it has every acknowledged write, as a linearizable read would. A proof may take
 as long as an election. If it takes longer, the replica is stale until the next proof.
+
+A stale replica ends its watches, and their clients list again, which makes a slow cluster slower. So the limit grows
+while proofs are slow, and while the replica applies a large entry, for which the reads of all replicas wait.
 """
 
 from __future__ import annotations
@@ -11,8 +14,10 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import StatusError
+from controlplane.base.patience import Patience, Stopwatch
 
 __all__ = ["PATIENCE_S", "follow_freshness"]
 
@@ -22,8 +27,9 @@ log = logging.getLogger("quarterdeck.app")
 PATIENCE_S: Final = 3.0
 _PERIOD_S: Final = 1.0
 _RETRY_S: Final = 0.05
-#: A timer that is later than this means that the process itself did not run.
-_LATE_S: Final = 0.5
+_PATIENCE_S_MAX: Final = 30.0
+#: A proof waits for this many steps of event loops: the follower's, the leader's, and the follower's again.
+_STEPS: Final = 3
 
 
 async def follow_freshness(
@@ -31,6 +37,7 @@ async def follow_freshness(
     report: Callable[[str], Awaitable[None]],
     clock: Clock,
     patience_s: float = PATIENCE_S,
+    is_applying: Callable[[], bool] = lambda: False,
 ) -> None:
     """Run until cancelled.
 
@@ -38,13 +45,21 @@ async def follow_freshness(
         catch_up: returns when the replica has every write that was acknowledged before the call. It takes a time limit
             in milliseconds, and raises StatusError.
         report: gets the result of each proof: why the replica is stale, or an empty string.
+        patience_s: the usual time limit of a proof.
+        is_applying: returns whether the replica is in the middle of a large entry.
     """
-    was_stale = False
+    was_stale, last_s = False, 0.0
+    patience = Patience(longest_s=_PATIENCE_S_MAX)
     while True:
         began_s = clock.monotonic()
-        why = await _prove(catch_up, clock, patience_s)
-        if why and clock.monotonic() - began_s > patience_s + _LATE_S:
-            why = await _prove(catch_up, clock, _PERIOD_S)  # the replica has had no chance to read its messages
+        patience.answered(_STEPS * slow_step_s(began_s), began_s)
+        why = await _prove(catch_up, clock, patience.limit_s(patience_s, began_s))
+        while why and is_applying() and clock.monotonic() - began_s < _PATIENCE_S_MAX:
+            why = await _prove(catch_up, clock, patience_s)
+        took_s = 0.0 if why else clock.monotonic() - began_s
+        # One slow proof has waited for an election, or for the end of a fault.
+        patience.answered(min(took_s, last_s), clock.monotonic())
+        last_s = took_s
         if why and not was_stale:
             log.warning("event=replica_stale reason=%r", why)
         elif was_stale and not why:
@@ -56,15 +71,18 @@ async def follow_freshness(
 
 
 async def _prove(catch_up: Callable[[int], Awaitable[object]], clock: Clock, patience_s: float) -> str:
-    deadline_s, why = clock.monotonic() + patience_s, f"no read was confirmed within {patience_s:g} s"
-    while (left_s := deadline_s - clock.monotonic()) > 0:
+    why = f"no read was confirmed within {patience_s:.2g} s"
+    # If this process was paused, it has had no chance to read its messages, and has time for another attempt.
+    attempt_s = 2 / 3 * patience_s
+    stopwatch = Stopwatch(clock.monotonic(), step_s=attempt_s)
+    while (left_s := min(patience_s - stopwatch.read(clock.monotonic()), attempt_s)) > 0:
         try:
             async with asyncio.timeout(left_s + _RETRY_S):  # a hung disk also stops the store's timers
                 await catch_up(int(1000 * left_s) + 1)
         except TimeoutError:
-            break
+            continue
         except StatusError as error:
-            why = f"no read was confirmed within {patience_s:g} s: {error.message}"
+            why = f"no read was confirmed within {patience_s:.2g} s: {error.message}"
             await clock.sleep(_RETRY_S)
         else:
             return ""

@@ -6,7 +6,8 @@ The work that clients cause is no slowness: a replica's processor counts as slow
 running. So a flood of requests cannot move the leader, unless it exhausts the leader's quota of processor time.
 
 A follower has less work than its leader, so it is late less often even if its machine is just as busy. Therefore it
-must also wait much less for each second that it runs.
+must also wait much less for each second that it runs. Under a quota, that is not enough: a follower that stays within
+its quota hardly waits, but would be as slow as the leader if it led. So it also needs twice the leader's quota.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Final, NamedTuple
 
 from prometheus_client import Counter
 
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.process import LOOP_STARVED_SECONDS
@@ -33,8 +35,8 @@ __all__ = ["SlowLeader", "WaitTotals"]
 log = logging.getLogger("quarterdeck.raft")
 
 _CHANNEL: Final = "waits"
-_WIRE: Final = struct.Struct("<dddddd")
-#: Release 0.7 sends only the first four numbers.
+_WIRE: Final = struct.Struct("<ddddddd")
+#: Release 0.7 sends only the first four numbers, and release 0.9 the first six.
 _WIRE_BYTES_MIN: Final = 32
 _PERIOD_S: Final = 1.0
 #: The leader compares itself with its followers over this many periods, and must be slow in each of them.
@@ -63,6 +65,8 @@ class WaitTotals(NamedTuple):
     #: The time in which its event loop has run, and that in which it has run or waited in the kernel's run queue.
     running_s: float = 0.0
     runnable_s: float = 0.0
+    #: The present result of ``slow_step_s``. It is the only number that may fall.
+    step_s: float = 0.0
 
 
 class _Slowness(NamedTuple):
@@ -73,6 +77,7 @@ class _Slowness(NamedTuple):
     processor: float
     running: float
     queued: float
+    step_s: float
 
     @classmethod
     def between(cls, first: WaitTotals, last: WaitTotals) -> _Slowness:
@@ -82,6 +87,7 @@ class _Slowness(NamedTuple):
             processor=period.starved_s / period.now_s / _STARVED_SHARE_MAX,
             running=period.running_s / period.now_s,
             queued=(period.runnable_s - period.running_s) / period.now_s,
+            step_s=last.step_s,
         )
 
     @property
@@ -93,7 +99,9 @@ class _Slowness(NamedTuple):
             return False
         leader_waits = max(leader.queued, leader.processor * _STARVED_SHARE_MAX)
         has_freer_processor = _TIMES_FASTER * self.queued * leader.running <= leader_waits * self.running
-        if not has_freer_processor and leader.processor > 1:
+        has_freer_processor &= 2 * self.step_s <= leader.step_s
+        is_throttled = leader.processor > 1 or _SYNC_S_MAX * (leader.disk or 0.0) < leader.step_s
+        if not has_freer_processor and is_throttled:
             return False  # a starved replica also notices the end of its syncs late
         return _TIMES_FASTER * self.worst <= leader.worst
 
@@ -134,7 +142,7 @@ class SlowLeader:
         successors: dict[int, float] = {}
         for voter, last in (await self._ask_voters()).items():
             # A voter whose totals have fallen has restarted.
-            if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last, first[voter])):
+            if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last[:-1], first[voter])):
                 other = _Slowness.between(first[voter], last)
                 if other.is_much_faster_than(own):
                     successors[voter] = other.worst
@@ -172,6 +180,7 @@ class SlowLeader:
 
     def _measured(self) -> WaitTotals:
         syncs, starved = WAL_FSYNC_SECONDS, next(iter(LOOP_STARVED_SECONDS.collect())).samples[0]
+        now_s = self._clock.monotonic()
         return WaitTotals(
-            self._clock.monotonic(), sum(syncs.counts), syncs.sum, starved.value, time.thread_time(), runnable_s()
+            now_s, sum(syncs.counts), syncs.sum, starved.value, time.thread_time(), runnable_s(), slow_step_s(now_s)
         )

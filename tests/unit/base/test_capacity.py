@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base import capacity
 from controlplane.base.capacity import free_bytes, usable_cores
 
 VERSION_2 = {
@@ -41,6 +42,12 @@ def system(root: Path, groups: str, files: dict[str, str]) -> Path:
 def test_the_limits_of_an_enclosing_group_apply(tmp_path, groups, files) -> None:
     root = system(tmp_path, groups, files)
     assert (usable_cores(root), free_bytes(root)) == (0.5, 500)
+
+
+def test_the_time_of_a_step_follows_a_changed_quota(monkeypatch) -> None:
+    for now_s, cores, step_s in ((-10, 0.05, 1.0), (-9.5, 2, 1.0), (-8, 2, 0.0)):
+        monkeypatch.setattr(capacity, "_quota_cores", lambda _root, cores=cores: cores)
+        assert capacity.slow_step_s(now_s) == step_s
 
 
 def test_without_a_quota_all_processors_are_usable(tmp_path) -> None:

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -194,6 +195,14 @@ async def test_a_lease_is_renewed_three_times_a_ttl() -> None:
     await lease.leave()
     assert leases.revoked == [5]
     assert lease.id == 0
+
+
+@pytest.mark.parametrize(("step_s", "ttl_s"), [(0.0, 3), (0.1, 3), (1.0, 12), (5.0, 20)])
+async def test_a_process_under_a_small_quota_asks_for_a_longer_ttl(monkeypatch, step_s: float, ttl_s: int) -> None:
+    monkeypatch.setattr("controlplane.external.leadership.slow_step_s", lambda _now_s: step_s)
+    kv = AsyncMock(**{"lease_grant.return_value": e.LeaseGrantResponse(ID=5, TTL=ttl_s)})
+    await ReplicaLease(kv, ttl_s=3, clock=ManualClock()).take()
+    kv.lease_grant.assert_awaited_once_with(e.LeaseGrantRequest(TTL=ttl_s))
 
 
 async def test_a_lease_that_cannot_be_renewed_is_given_up_before_its_ttl_ends() -> None:

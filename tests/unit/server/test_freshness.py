@@ -60,6 +60,43 @@ async def test_a_process_that_was_paused_tries_again_before_it_ends_its_watches(
     assert set(reports) == {""}
 
 
+async def reports_of(durations_s, seconds, is_applying=lambda: False):
+    """Return the times at which the replica was stale, if each proof succeeds after the next of these durations."""
+    clock, stale_s, durations = VirtualClock(), [], iter(durations_s)
+    zero_s = clock.monotonic()
+    due_s = None
+
+    async def catch_up(timeout_ms):
+        nonlocal due_s
+        due_s = due_s or clock.monotonic() + next(durations, 0)
+        await clock.sleep(min(timeout_ms / 1000, due_s - clock.monotonic()))
+        if clock.monotonic() < due_s - 0.001:
+            raise StatusError(Code.UNAVAILABLE, "timed out")
+        due_s = None
+
+    async def report(why):
+        if why:
+            stale_s.append(clock.monotonic() - zero_s)
+
+    following = asyncio.create_task(follow_freshness(catch_up, report, clock, is_applying=is_applying))
+    await clock.run_for(seconds)
+    following.cancel()
+    return stale_s
+
+
+async def test_the_limit_of_a_proof_grows_with_slow_proofs_and_shrinks_again():
+    assert not await reports_of([2, 2, 5, 5, 12], 40)
+    assert await reports_of([2, 2, *[0] * 20, 4], 40)
+
+
+async def test_one_election_does_not_extend_the_limit():
+    assert await reports_of([0, 2, 0, 4], 10)
+
+
+async def test_a_large_entry_makes_a_replica_stale_only_after_half_a_minute():
+    assert 30 <= (await reports_of([100], 40, is_applying=lambda: True))[0] < 34
+
+
 @pytest.mark.slow
 async def test_a_replica_without_a_majority_ends_the_watches_of_every_protocol(tmp_path, monkeypatch):
     """Regression: Kubernetes' watches stayed open with bookmarks, and gRPC's health service said SERVING."""

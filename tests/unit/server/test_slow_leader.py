@@ -19,6 +19,7 @@ class MemberSpeed:
     starved_share: float = 0.0
     running_share: float = 0.1
     queued_share: float = 0.0
+    step_s: float = 0.0
     answer_bytes: int | None = None
     syncs_per_s: float = 3
     learner: bool = False
@@ -46,7 +47,8 @@ async def successors_of(*speeds: MemberSpeed) -> list[int]:
             slow_s = min(now_s, speed.slow_until_s)
             sync_s = slow_s * speed.syncs_per_s * speed.sync_s
             shares = speed.starved_share, speed.running_share, speed.running_share + speed.queued_share
-            return WaitTotals(now_s, now_s * speed.syncs_per_s, sync_s, *(slow_s * share for share in shares))
+            waits_s = (slow_s * share for share in shares)
+            return WaitTotals(now_s, now_s * speed.syncs_per_s, sync_s, *waits_s, step_s=speed.step_s)
 
         raft = SimpleNamespace(
             serve=lambda _channel, handler: handlers.update({number: handler}),
@@ -97,6 +99,14 @@ async def test_a_leader_stays_if_its_followers_wait_less_only_because_they_work_
 @pytest.mark.parametrize("leader", [MemberSpeed(starved_share=0.9, running_share=0.03), MemberSpeed(sync_s=0.3)])
 async def test_a_throttled_leader_and_one_with_a_slow_disk_hand_over_on_a_busy_host(leader) -> None:
     assert await successors_of(leader, BUSY_HOST_FOLLOWER) == [1]
+
+
+@pytest.mark.parametrize("slowness", [{"starved_share": 0.9}, {"sync_s": 0.3}])
+@pytest.mark.parametrize(("follower_step_s", "successors"), [(1.0, []), (2.0, []), (0.25, [1]), (0.0, [1])])
+async def test_a_leader_under_a_quota_hands_over_only_to_a_larger_quota(slowness, follower_step_s, successors) -> None:
+    """Regression: an idle follower stays within the same quota, so it seemed to be faster."""
+    leader = MemberSpeed(running_share=0.05, step_s=1.0, **slowness)
+    assert await successors_of(leader, MemberSpeed(running_share=0.02, step_s=follower_step_s)) == successors
 
 
 async def test_a_follower_of_release_0_7_can_take_over() -> None:
