@@ -11,6 +11,7 @@ import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
+from controlplane.base.patience import Patience
 from controlplane.base.rand import Rand
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.interface import UnavailableError
@@ -25,6 +26,7 @@ log = logging.getLogger("quarterdeck.manager")
 
 #: Keepalive pings detect a dead replica much earlier. This limit is for a replica that answers only pings.
 _CALL_S: Final = 60.0
+#: The usual limit of a report. It grows while reports are slow, because a failed one discards the manager's caches.
 _REPORT_S: Final = 5.0
 _RETRY_S: Final = 0.2
 _REFUSED: Final = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
@@ -40,9 +42,10 @@ async def run_alone(settings: ManagerSettings, pool: EndpointPool, *, clock: Clo
         ConfigError: the replicas refuse the certificate.
     """
     told: set[str] = set()
+    patience = Patience(longest_s=_CALL_S)
     while True:
         endpoint = pool.current
-        caller = _GrpcCaller(pool.channel(endpoint), f"{settings.name}/{rand.token(4).hex()}")
+        caller = _GrpcCaller(pool.channel(endpoint), f"{settings.name}/{rand.token(4).hex()}", patience, clock)
         try:
             await Manager(settings, SocketCalls(caller), None, clock=clock, rand=rand).run()
         except UnavailableError as error:
@@ -58,19 +61,27 @@ async def run_alone(settings: ManagerSettings, pool: EndpointPool, *, clock: Clo
 class _GrpcCaller:
     """A :class:`~controlplane.client.socket_client.ReplicaCaller` for one replica."""
 
-    def __init__(self, channel: grpc.aio.Channel, name: str) -> None:
+    def __init__(self, channel: grpc.aio.Channel, name: str, patience: Patience, clock: Clock) -> None:
         self._stub: Any = manager_pb2_grpc.ManagersStub(channel)
         self._name = name
+        self._patience = patience
+        self._clock = clock
         self.has_answered = False
 
     async def call(self, method: str, payload: bytes) -> bytes:
         request = manager_pb2.ManagerCall(manager=self._name, method=method, payload=payload)
+        is_report, began_s = method == "Report", self._clock.monotonic()
+        limit_s = self._patience.limit_s(_REPORT_S, began_s) if is_report else _CALL_S
         try:
-            answer = await self._stub.Call(request, timeout=_REPORT_S if method == "Report" else _CALL_S)
+            answer = await self._stub.Call(request, timeout=limit_s)
         except grpc.aio.AioRpcError as error:
-            if method == "Report" and error.code() in _REFUSED:
+            if is_report and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                self._patience.missed(limit_s, self._clock.monotonic())
+            if is_report and error.code() in _REFUSED:
                 raise ConfigError(f"a manager needs the certificate of an administrator: {error.details()}") from error
             raise ConnectionError(error.details()) from error
+        if is_report:
+            self._patience.answered(self._clock.monotonic() - began_s, self._clock.monotonic())
         self.has_answered = True
         return _payload(answer)
 

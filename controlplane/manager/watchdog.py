@@ -11,13 +11,18 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.patience import Patience
 
 __all__ = ["STALL_S", "PendingStep", "StalledError", "Watchdog"]
 
 #: Longer than every pause between two attempts of a request.
 STALL_S: Final = 5.0
+#: Under a quota, the limit grows so that this many slow steps of the manager and its replica fit well into it.
+_SLOW_STEPS: Final = 10
+_STALL_S_MAX: Final = 60.0
 #: Checks are half a second apart. After a longer interval than this, the process was busy, suspended or short of
 #: processor time. Such an interval counts only as ``_LATE_COUNTS_S``.
 _LATE_S: Final = 0.8
@@ -50,6 +55,7 @@ class Watchdog:
         self._clock = clock
         self._checked_s = clock.monotonic()
         self._unchanged_s: dict[PendingStep, float] = {}
+        self._patience = Patience(longest_s=_STALL_S_MAX)
 
     def stalled(self, unfinished: Iterable[PendingStep]) -> PendingStep | None:
         """Note the steps that are unfinished now, and return one that has stalled."""
@@ -58,4 +64,6 @@ class Watchdog:
         if passed_s > _LATE_S:
             passed_s = _LATE_COUNTS_S
         self._unchanged_s = {step: before[step] + passed_s if step in before else 0.0 for step in unfinished}
-        return next((step for step, seconds in self._unchanged_s.items() if seconds >= STALL_S), None)
+        self._patience.answered(_SLOW_STEPS * slow_step_s(now_s), now_s)
+        limit_s = self._patience.limit_s(STALL_S, now_s)
+        return next((step for step, seconds in self._unchanged_s.items() if seconds >= limit_s), None)

@@ -22,8 +22,10 @@ from prometheus_client import Gauge
 
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.api.stored.objects import fence_revisions, fenced, mod_compare, put_op
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, until_tick_s, wait_event
 from controlplane.base.errors import StatusError
+from controlplane.base.patience import Patience, within
 from controlplane.base.rand import Rand
 from controlplane.client.fence import WAITED_OUT
 from controlplane.client.fenced import MANAGER_KEY
@@ -49,7 +51,12 @@ _LOOK_LOCAL_S: Final = 0.25
 _LOOK_REMOTE_S: Final = 0.5
 #: How often the keys of the manager's fence are checked.
 _CHECK_KEYS_S: Final = 1.0
-_CALL_MS: Final = 700
+#: The usual and the longest time limit of a call to another replica.
+_CALL_S: Final = 0.7
+_CALL_S_MAX: Final = 15.0
+_ANSWER_MS_MAX: Final = 120_000
+#: A manager is replaced if its replica misses that limit this often in a row, or at once if the link breaks.
+_MISSES_MAX: Final = 2
 _RETRY_S: Final = 0.05
 #: A replica that no longer leads learns this within this time.
 _REFUSED_S: Final = 1.0
@@ -92,6 +99,7 @@ class Appointer:
         self._rand = rand
         self._tell_quarantined = quarantined
         self._quarantine = Quarantine()
+        self._patience = Patience(longest_s=_CALL_S_MAX)
         group.serve(CHANNEL, self._answer)
 
     async def run(self, leader: api_pb2.Fence) -> None:
@@ -121,8 +129,8 @@ class Appointer:
         log.info("event=manager_appointed replica=%s id=%s", name, appointment.id)
         if not await self._deliver(name, appointment):
             return
-        await self._watch(name, appointment, leader)
-        ended_on = await self._ended_on(name, appointment.id)
+        answers = await self._watch(name, appointment, leader)
+        ended_on = await self._ended_on(name, appointment.id) if answers else ""
         log.warning("event=manager_lost replica=%s id=%s object=%s", name, appointment.id, ended_on)
         await self._set_quarantine(self._quarantine.after_end(ended_on), leader)
 
@@ -182,7 +190,7 @@ class Appointer:
         """Return another replica with a healthy manager (empty if there is none), and whether its caches are filled.
         The first such answer is enough, because a dead replica would delay the appointment."""
         others = [m.name for m in self._group.status().members if m.name not in ("", self._name)]
-        asked = {asyncio.create_task(self._ask(name, manager_pb2.ManagerRequest())): name for name in others}
+        asked = {asyncio.create_task(self._ask(name, manager_pb2.ManagerRequest(), 1)): name for name in others}
         try:
             while True:
                 states = {name: task.result() for task, name in asked.items() if task.done()}
@@ -237,20 +245,21 @@ class Appointer:
         """The managers that report to this replica, by name."""
         return {self._name: self._manager, **self._remote.healthy()}
 
-    async def _watch(self, name: str, appointment: manager_pb2.Appointment, leader: api_pb2.Fence) -> None:
-        """Return when the manager no longer works under this appointment, cannot write, or must give way."""
+    async def _watch(self, name: str, appointment: manager_pb2.Appointment, leader: api_pb2.Fence) -> bool:
+        """Return when the manager no longer works under this appointment, cannot write, or must give way. The result
+        is False if its replica does not answer."""
         checked_s = self._clock.monotonic()
         while True:
             state = await self._next_state(name, appointment.id)
             if not _works(state, appointment.id):
-                return
+                return state is not None
             remote = self._remote.healthy()
             if name not in remote and any(link.warm for link in remote.values()):
-                return
+                return True
             await self._note_recovered(state.recovered, leader)
             if self._clock.monotonic() - checked_s >= _CHECK_KEYS_S:
                 if await self._is_broken(appointment.fence):
-                    return
+                    return True
                 checked_s = self._clock.monotonic()
 
     async def _next_state(self, name: str, appointment_id: str) -> _State | None:
@@ -291,17 +300,24 @@ class Appointer:
     async def _state_of(self, name: str) -> _State | None:
         return self._links().get(name) or await self._ask(name, manager_pb2.ManagerRequest())
 
-    async def _ask(self, name: str, request: manager_pb2.ManagerRequest) -> manager_pb2.ManagerState | None:
+    async def _ask(
+        self, name: str, request: manager_pb2.ManagerRequest, misses_max: int = _MISSES_MAX
+    ) -> manager_pb2.ManagerState | None:
         """Ask another replica for the state of its manager. Return None if the replica does not answer, or if its
         release has no managers."""
         if all(member.name != name for member in self._group.status().members):
             return None  # a manager without a replica, which has stopped reporting
+        began_s, wait_s = self._clock.monotonic(), request.wait_ms / 1000
+        self._patience.answered(slow_step_s(began_s), began_s)
+        # A missed limit does not end the call, because a second one would only wait behind it.
+        limit_s = wait_s + misses_max * self._patience.limit_s(_CALL_S, began_s)
+        call = self._group.call(name, CHANNEL, request.SerializeToString(), timeout_ms=_ANSWER_MS_MAX)
         try:
-            answer = await self._group.call(
-                name, CHANNEL, request.SerializeToString(), timeout_ms=_CALL_MS + request.wait_ms
-            )
-        except StatusError:
+            answer = await within(self._clock, limit_s, call)
+        except (StatusError, TimeoutError):
             return None
+        now_s = self._clock.monotonic()
+        self._patience.answered(min(now_s - began_s, limit_s) - wait_s, now_s)
         return manager_pb2.ManagerState.FromString(answer)
 
     async def _answer(self, _peer: str, payload: bytes) -> bytes:

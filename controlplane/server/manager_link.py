@@ -7,17 +7,22 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, until_tick_s, wait_event
+from controlplane.base.patience import Patience, Stopwatch
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 
-__all__ = ["HUNG_S", "LastFailure", "ManagerLink"]
+__all__ = ["HUNG_S", "LOOK_S_MAX", "LastFailure", "ManagerLink"]
 
 log = logging.getLogger("quarterdeck.manager")
 
-#: A manager hangs if it has not reported for this long.
+#: A manager hangs if it has not reported for this long. The limit grows while its reports are late.
 HUNG_S: Final = 3.0
+_HUNG_S_MAX: Final = 30.0
+#: The replica checks a manager's silence at least at this interval. A longer gap shows that the replica was late.
+LOOK_S_MAX: Final = 1.0
 #: Maximum delay of the answer to a report. The next report follows at once.
 _REPORT_S: Final = 0.5
 _METRICS_S: Final = 1.0
@@ -93,7 +98,9 @@ class ManagerLink:
         self._changed = asyncio.Event()
         #: Whether a report waits for its answer. Then the manager is alive.
         self._reporting = False
-        self._heard_s: float | None = None
+        #: Counts the time since the last answer. None before the first report.
+        self._silence: Stopwatch | None = None
+        self._patience = Patience(longest_s=_HUNG_S_MAX)
         self._metrics = b""
         self._metrics_waiters: list[asyncio.Future[None]] = []
 
@@ -124,9 +131,15 @@ class ManagerLink:
         await asyncio.wait({waiter}, timeout=_METRICS_S)
         return self._metrics
 
-    def _silent_for(self, since_s: float, seconds: float) -> bool:
-        """Whether the manager has had this many seconds for a report since then, and sent none."""
-        return not self._reporting and self._clock.monotonic() - since_s >= seconds
+    def _silent_s(self) -> float:
+        """Return the time that the manager has had for its next report."""
+        return 0.0 if self._reporting or self._silence is None else self._silence.read(self._clock.monotonic())
+
+    def _hung_s(self) -> float:
+        """Return the present limit for the manager's silence."""
+        now_s = self._clock.monotonic()
+        self._patience.answered(slow_step_s(now_s), now_s)
+        return self._patience.limit_s(HUNG_S, now_s)
 
     def _set_healthy(self, healthy: bool) -> None:
         self.healthy = healthy
@@ -143,7 +156,10 @@ class ManagerLink:
             self._set_healthy(False)
             return manager_pb2.ManagerOrder()
         self._works_under = "" if report.starting else report.appointment
-        self._heard_s, self._reporting = self._clock.monotonic(), True
+        if self.healthy:  # the silence of a manager that was frozen is no delay
+            self._patience.answered(self._silent_s(), self._clock.monotonic())
+        self._silence = Stopwatch(self._clock.monotonic(), step_s=LOOK_S_MAX)
+        self._reporting = True
         if not self.healthy:
             self._set_healthy(True)
         self.warm = not report.warming
@@ -170,4 +186,5 @@ class ManagerLink:
                 stand_by=self._stands_by(),
             )
         finally:
-            self._heard_s, self._reporting = self._clock.monotonic(), False
+            self._silence = Stopwatch(self._clock.monotonic(), step_s=LOOK_S_MAX)
+            self._reporting = False

@@ -1,8 +1,9 @@
 """Starts, watches and restarts the manager process of this replica, and answers its calls.
 
-The manager reports at least twice a second. If there is no report for :data:`HUNG_S`, the manager hangs, and the leader
+The manager reports at least twice a second. If there is no report for ``HUNG_S``, the manager hangs, and the leader
 appoints the manager of another replica. A manager in an endless loop is killed and started again at once. One that is
 blocked or suspended may continue later, so it is killed that early only if the leader finds no other manager.
+A silent manager that works, but gets little processor time, is only slow. It keeps its appointment for longer.
 
 A manager whose event loop runs but does no work says so itself, and exits (``manager.watchdog``).
 """
@@ -46,16 +47,23 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, operator_pb2
 from controlplane.server.changes import ChangeReader
-from controlplane.server.manager_link import HUNG_S, LastFailure, ManagerLink
+from controlplane.server.manager_link import LOOK_S_MAX, LastFailure, ManagerLink
 from controlplane.transport.socket_calls import Responder, StreamMethod, UnaryMethod
 
-__all__ = ["HUNG_S", "ManagerProcess", "resource_methods", "watch_method"]
+__all__ = ["ManagerProcess", "resource_methods", "watch_method"]
 
 log = logging.getLogger("quarterdeck.manager")
 
-#: A silent manager is in an endless loop if it has used this much processor time since its last report.
+#: A silent manager is in an endless loop if it goes on for this much processor time, at this share of a core or more.
+#: With a smaller share, its silence may be one ordinary step, so it may use as much time as a quick manager.
 _SPIN_S: Final = 0.25
-#: A silent manager that does not use the processor is killed after this time, which is the maximum for a start.
+_SPIN_SHARE: Final = 1 / 3
+_SPIN_S_MAX: Final = 3.0
+#: A slow manager keeps its appointment for this long without a report.
+_SLOW_S_MAX: Final = 30.0
+#: The most processor time for a start.
+_START_S_MAX: Final = 20.0
+#: A silent manager that does not use the processor is killed after this time.
 _IDLE_S_MAX: Final = 60.0
 _LOOK_S: Final = 0.25
 #: A silent manager without a substitute is killed when it was in one of these states at this many looks in a row. A
@@ -132,7 +140,7 @@ class ManagerProcess(ManagerLink):
         elif self.healthy:
             status.manager = "starting" if self.appointment else "waiting"
         else:
-            status.manager = "down" if self._has_ended or self._heard_s is not None else "starting"
+            status.manager = "down" if self._has_ended or self._silence is not None else "starting"
         status.manager_pid = self.pid
         self._last_failure.add_to(status)
 
@@ -196,28 +204,10 @@ class ManagerProcess(ManagerLink):
         killed_before = _out_of_memory_kills()
         methods = {**self.methods(), "Report": _method(manager_pb2.ManagerReport, self.report)}
         connection = Responder(methods, {"Watch": watch_method(self._api)}, encode_error)
-        hangs, used_s, idle_since_s, dormant_looks = False, 0.0, self._clock.monotonic(), 0
-        pause_s = _LOOK_S
+        hangs = False
         try:
             await asyncio.get_running_loop().create_connection(lambda: connection, sock=ours)
-            while not hangs and not await wait_event(connection.closed, self._clock, pause_s):
-                pause_s = _LOOK_S
-                is_needed = self._wanted.is_set()
-                self._wanted.clear()
-                if self._heard_s is not None and not self._silent_for(self._heard_s, HUNG_S):
-                    used_s, idle_since_s, dormant_looks = _processor_s(process.pid), self._clock.monotonic(), 0
-                    pause_s = max(_LOOK_S, self._heard_s + HUNG_S - idle_since_s - 2 * _LOOK_S)
-                    continue
-                state = _state(process.pid)
-                dormant_looks = dormant_looks + 1 if state in _DORMANT and self._heard_s is not None else 0
-                if state in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
-                    idle_since_s = self._clock.monotonic()
-                if self._heard_s is not None and _processor_s(process.pid) - used_s >= _SPIN_S:
-                    hangs = self._silent_for(idle_since_s, _LOOK_S)
-                else:  # suspended, short of processor time, or still starting
-                    self._set_healthy(False)
-                    hangs = self._silent_for(idle_since_s, _IDLE_S_MAX)
-                    hangs |= is_needed and dormant_looks >= _DORMANT_LOOKS
+            hangs = await self._until_end(process.pid, connection.closed)
         finally:
             process.kill()
             connection.close()
@@ -233,11 +223,40 @@ class ManagerProcess(ManagerLink):
                 self._note_end(read_mark(memory) if reason in _OBJECTS_FAULT else "")
         return f"{reason} object={self.ended_on}" if self.ended_on else reason
 
+    async def _until_end(self, pid: int, closed: asyncio.Event) -> bool:
+        """Return False when the process has closed its connection, or True when it hangs and must be killed."""
+        used_s, idle_since_s, dormant_looks = 0.0, self._clock.monotonic(), 0
+        worked_before_s, progress_s, pause_s = 0.0, idle_since_s, _LOOK_S
+        while not await wait_event(closed, self._clock, pause_s):
+            now_s, is_needed = self._clock.monotonic(), self._wanted.is_set()
+            self._wanted.clear()
+            has_reported = self._silence is not None
+            if has_reported and (left_s := self._hung_s() - self._silent_s()) > 0:
+                used_s, idle_since_s, dormant_looks = _processor_s(pid), now_s, 0
+                pause_s = min(LOOK_S_MAX, max(_LOOK_S, left_s - 2 * _LOOK_S))
+                continue
+            pause_s = _LOOK_S
+            state, worked_s, idle_s = _state(pid), _processor_s(pid) - used_s, now_s - idle_since_s
+            dormant_looks = dormant_looks + 1 if state in _DORMANT and has_reported else 0
+            if state in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
+                idle_since_s = now_s
+            if has_reported and worked_s >= min(_SPIN_S_MAX, max(_SPIN_S, _SPIN_SHARE * idle_s)):
+                return True
+            is_slow = state == psutil.STATUS_RUNNING and worked_s > 0
+            if not is_slow or self._silent_s() >= _SLOW_S_MAX:
+                self._set_healthy(False)
+            if worked_before_s < worked_s < _START_S_MAX:
+                progress_s = now_s
+            worked_before_s = worked_s
+            if now_s - max(idle_since_s, progress_s) >= _IDLE_S_MAX or (is_needed and dormant_looks >= _DORMANT_LOOKS):
+                return True
+        return False
+
     def _note_end(self, worked_on: str) -> None:
         if not self.stalled:  # otherwise, the last report has named the object
             self.ended_on, self.ended_in = worked_on, self.appointment
         self._has_ended = True
-        self._heard_s, self._reporting, self._appointment, self.pid = None, False, None, 0
+        self._silence, self._reporting, self._appointment, self.pid = None, False, None, 0
         self._set_healthy(False)
 
     def _set_healthy(self, healthy: bool) -> None:

@@ -17,7 +17,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.socket_client import encode_error
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2, manager_pb2_grpc
-from controlplane.server.manager_link import HUNG_S, LastFailure, ManagerLink
+from controlplane.server.manager_link import LastFailure, ManagerLink
 from controlplane.transport.socket_calls import StreamMethod, UnaryMethod
 
 __all__ = ["RemoteManagers"]
@@ -29,9 +29,9 @@ _NAME_CHARS_MAX: Final = 300
 class _RemoteLink(ManagerLink):
     def check(self) -> bool:
         """Update and return ``healthy``."""
-        if self._heard_s is not None and self._silent_for(self._heard_s, HUNG_S):
+        if self._silent_s() >= (limit_s := self._hung_s()):
             if self.healthy and self.appointment:
-                self.stalled = f"it sent no report for {HUNG_S:g} s"
+                self.stalled = f"it sent no report for {limit_s:.2g} s"
             self.drop()
         return self.healthy
 

@@ -151,3 +151,13 @@ def test_a_step_stalls_only_if_it_had_processor_time_and_made_no_progress(interv
         clock.advance(interval_s)
         stalled = watchdog.stalled([PendingStep("it hung", check if advances else 0)])
     assert (stalled is not None) == stalls
+
+
+def test_a_step_has_more_time_under_a_quota(monkeypatch):
+    monkeypatch.setattr("controlplane.manager.watchdog.slow_step_s", lambda _now_s: 1.0)
+    clock = ManualClock()
+    watchdog = Watchdog(clock)
+    began_s = clock.monotonic()
+    while not watchdog.stalled([PendingStep("it hung")]):
+        clock.advance(0.5)
+    assert clock.monotonic() - began_s == 40

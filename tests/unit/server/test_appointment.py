@@ -134,6 +134,28 @@ async def test_a_manager_with_filled_caches_is_preferred_and_a_silent_replica_do
         assert site.working() == ["r3"]
 
 
+async def test_a_manager_stays_while_its_replica_is_slow_and_is_replaced_soon_when_it_freezes_later():
+    """Regression: one answer after 700 ms replaced the manager."""
+    site = Site()
+    site.managers["r1"].warm = False
+    delays_s, answer = [], site.appointers["r2"]._answer
+
+    async def answer_late(peer: str, payload: bytes) -> bytes:
+        await site.clock.sleep(delays_s.pop(0) if delays_s else 0)
+        return await answer(peer, payload)
+
+    site.clusters["r2"].raft.serve(CHANNEL, answer_late)
+    async with site.lead():
+        first = await site.stored(MANAGER_KEY)
+        assert first["manager"] == "r2"
+        delays_s += [1.2, 3, 6]
+        await site.pass_time(70)
+        assert await site.stored(MANAGER_KEY) == first
+        delays_s += [1_000] * 9
+        await site.pass_time(3)
+        assert (await site.stored(MANAGER_KEY))["manager"] == "r3"
+
+
 async def test_the_leaders_own_manager_is_appointed_if_no_manager_has_filled_its_caches():
     site = Site()
     for manager in site.managers.values():

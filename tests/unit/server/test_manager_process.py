@@ -16,7 +16,8 @@ from controlplane.kube.kinds import KINDS
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server import manager_process
-from controlplane.server.manager_process import HUNG_S, ManagerProcess
+from controlplane.server.manager_link import HUNG_S
+from controlplane.server.manager_process import ManagerProcess
 from controlplane.transport.socket_calls import SocketCaller
 from tests.unit.api.support import Cluster
 
@@ -173,6 +174,8 @@ async def test_objects_that_recovered_in_an_earlier_appointment_say_nothing_abou
 async def test_a_hung_manager_that_cannot_be_ended_counts_as_lost(site, monkeypatch):
     """A process that waits for a disk ends only when the disk answers. Another manager must be appointed before
     that."""
+    monkeypatch.setattr(manager_process, "_state", lambda _pid: "disk-sleep")
+    monkeypatch.setattr(manager_process, "_processor_s", lambda _pid: 0.0)
     process = FakeProcess(waits_for_disk=True)
     site.run(monkeypatch, process.start)
     await site.pass_time_until(lambda: process.socket is not None)
@@ -227,6 +230,69 @@ async def test_a_silent_manager_without_a_substitute_is_killed_unless_it_waits_f
     await site.pass_time_until(is_over)
     assert process.killed == is_killed
     assert described(site).manager == "down"
+    caller.close()
+
+
+def use_processor(site: Site, monkeypatch, cores: float) -> None:
+    began_s = site.clock.monotonic()
+    monkeypatch.setattr(manager_process, "_state", lambda _pid: "running")
+    monkeypatch.setattr(manager_process, "_processor_s", lambda _pid: cores * (site.clock.monotonic() - began_s))
+
+
+async def pass_seconds(site: Site, seconds: float) -> None:
+    for _ in range(round(seconds / 0.05)):
+        site.clock.advance(0.05)
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(("cores", "lost_s", "killed_s"), [(1.0, 3, 3), (0.5, 3, 3), (0.05, 30, 63)])
+async def test_a_silent_manager_that_works_has_more_time_only_on_a_slow_processor(
+    site, monkeypatch, cores, lost_s, killed_s
+):
+    use_processor(site, monkeypatch, cores)
+    process = FakeProcess()
+    caller = await appointed(site, monkeypatch, process)
+    await pass_seconds(site, lost_s - 0.2)
+    assert site.manager.healthy
+    await pass_seconds(site, 0.9)
+    assert site.manager.lost.is_set()
+    assert process.killed == (killed_s == lost_s)
+    await pass_seconds(site, killed_s - lost_s)
+    assert process.killed
+    caller.close()
+
+
+async def test_a_manager_on_a_slow_processor_may_take_minutes_to_start(site, monkeypatch):
+    use_processor(site, monkeypatch, 0.02)
+    process = FakeProcess()
+    site.run(monkeypatch, process.start)
+    await site.pass_time_until(lambda: process.socket is not None)
+    await pass_seconds(site, 120)
+    assert not process.killed
+    process.socket.close()
+
+
+async def test_a_replica_that_was_late_itself_does_not_blame_its_manager(site, monkeypatch):
+    monkeypatch.setattr(manager_process, "_state", lambda _pid: "sleeping")
+    monkeypatch.setattr(manager_process, "_processor_s", lambda _pid: 0.0)
+    caller = await appointed(site, monkeypatch, FakeProcess())
+    site.clock.advance(20)
+    await pass_seconds(site, 1)
+    assert site.manager.healthy
+    caller.close()
+
+
+async def test_late_reports_extend_the_limit_for_a_while(site, monkeypatch):
+    monkeypatch.setattr(manager_process, "_state", lambda _pid: "sleeping")
+    monkeypatch.setattr(manager_process, "_processor_s", lambda _pid: 0.0)
+    caller = await appointed(site, monkeypatch, FakeProcess())
+    for silent_s in (2, 4, 8, *[0.5] * 80):
+        await pass_seconds(site, silent_s)
+        assert site.manager.healthy
+        await site.manager.report(manager_pb2.ManagerReport())
+    await pass_seconds(site, HUNG_S + 0.5)
+    assert not site.manager.healthy
     caller.close()
 
 
