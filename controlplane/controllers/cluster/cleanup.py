@@ -8,9 +8,11 @@ from collections.abc import Iterable, Sequence
 from controlplane.client.interface import NotFoundError, UnavailableError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cluster.cleanup_decide import (
+    EVENT_TTL_S,
     expired_events,
     finished_surplus,
     is_off,
+    last_seen_s,
     waits_for_confirmation,
 )
 from controlplane.controllers.indexes import BY_NODE
@@ -25,6 +27,9 @@ log = logging.getLogger("quarterdeck.cleanup")
 
 #: The key for finished pods. All other keys of the pod sweeper are node names, which contain no slash.
 _FINISHED = "/finished"
+#: With these indexes, a sweep examines only the objects that it may delete.
+_BY_END = "end"
+_BY_MINUTE = "minute of the last occurrence"
 _POD_SWEEP_S = 20.0
 _EVENT_SWEEP_S = 30.0
 #: Maximum number of deletions in one sweep, so that sweeps do not delay other writes.
@@ -49,6 +54,7 @@ class PodSweeper(Controller):
         self._nodes = env.caches.of(Node)
         self.enqueue_changes(self._nodes, is_off)
         self._pods.on_change(self._pod_changed)
+        self._pods.add_index(_BY_END, lambda pod: (_FINISHED,) if pod_is_finished(pod) else ())
 
     def keys(self) -> Iterable[str]:
         return [_FINISHED, *(node.metadata.name for node in self._nodes.list() if is_off(node))]
@@ -59,7 +65,7 @@ class PodSweeper(Controller):
 
     async def reconcile(self, key: str) -> float | None:
         if key == _FINISHED:
-            await self._remove(finished_surplus(self._pods.list())[:_PODS_PER_SWEEP])
+            await self._remove(finished_surplus(self._pods.by_index(_BY_END, _FINISHED))[:_PODS_PER_SWEEP])
             return _POD_SWEEP_S
         for pod in filter(waits_for_confirmation, self._pods.by_index(BY_NODE, key)):
             if is_off(self._nodes.get(key)):  # the node may return meanwhile
@@ -92,12 +98,18 @@ class EventSweeper(Controller):
     def __init__(self, env: Environment) -> None:
         super().__init__(env)
         self._events = env.caches.of(Event)
+        self._events.add_index(_BY_MINUTE, lambda event: (str(last_seen_s(event) // 60),))
 
     def keys(self) -> Iterable[str]:
         return ["events"]
 
     async def reconcile(self, key: str) -> float | None:
-        old = expired_events(self._events.list(), self.env.clock.wall_ms() // 1000)
+        now_s = self.env.clock.wall_ms() // 1000
+        old: list[Event] = []
+        for minute in sorted(self._events.index_keys(_BY_MINUTE), key=int):
+            if 60 * int(minute) > now_s - EVENT_TTL_S or len(old) > _EVENTS_PER_SWEEP:
+                break
+            old += expired_events(self._events.by_index(_BY_MINUTE, minute), now_s)
         await self.env.bulk.each(self._remove, old[:_EVENTS_PER_SWEEP])
         return 1.0 if len(old) > _EVENTS_PER_SWEEP else _EVENT_SWEEP_S
 

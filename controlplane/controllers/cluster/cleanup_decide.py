@@ -18,6 +18,7 @@ __all__ = [
     "expired_events",
     "finished_surplus",
     "is_off",
+    "last_seen_s",
     "waits_for_confirmation",
 ]
 
