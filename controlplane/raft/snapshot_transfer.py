@@ -43,7 +43,7 @@ from controlplane.raft.types import SnapshotCut, StateMachine
 
 _log = logging.getLogger("quarterdeck.snapshotting")
 
-#: If a peer does not answer a chunk, the snapshot is offered again after this time.
+#: If a peer does not answer a chunk, the snapshot is offered again after this time. It grows with Raft's timeouts.
 _OFFER_PERIOD_S = 0.5
 #: After this time without an answer, a peer's snapshot, and the log after it, may be dropped.
 _SENDING_SILENCE_S = 30.0
@@ -292,7 +292,7 @@ class SnapshotTransfer:
         engine, now = self._core.engine, self._clock.monotonic()
         for peer_id, sending in list(self._sending.items()):
             over = not engine.is_leader or sending.term != engine.term or peer_id not in engine.behind
-            if over or now - sending.heard_at > _SENDING_SILENCE_S:
+            if over or now - sending.heard_at > _SENDING_SILENCE_S * engine.timeouts.factor:
                 del self._sending[peer_id]
         for peer_id in sorted(engine.behind):
             current = self._sending.get(peer_id)
@@ -305,7 +305,7 @@ class SnapshotTransfer:
                 current = _Sending(ref, self._store.size(ref), self._store.file_id(ref), engine.term, now)
                 self._sending[peer_id] = current
                 _log.info("sending snapshot peer=%x index=%d bytes=%d", peer_id, current.ref.index, current.total_bytes)
-            if now - current.offered_at >= _OFFER_PERIOD_S:
+            if now - current.offered_at >= _OFFER_PERIOD_S * engine.timeouts.factor:
                 self._send_chunk(peer_id, current, 0, b"")
 
     def _send_chunk(self, peer_id: int, sending: _Sending, offset: int, data: bytes) -> None:
@@ -348,7 +348,8 @@ class SnapshotTransfer:
             engine.peer_installed(peer_id, ack.index)
             _log.info("peer installed the snapshot peer=%x index=%d", peer_id, ack.index)
         elif sending.waits or (
-            ack.offset == sending.sent_offset and sending.heard_at - sending.sent_at < _OFFER_PERIOD_S
+            ack.offset == sending.sent_offset
+            and sending.heard_at - sending.sent_at < _OFFER_PERIOD_S * engine.timeouts.factor
         ):
             pass  # the chunk is already on its way: the peer has answered both a chunk and a repeated offer
         elif ack.offset < sending.total_bytes:
