@@ -29,8 +29,6 @@ from tools.bench.observer import PODS, is_ready
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(900)]
 
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies"
-#: Both kinds of agents read the ConfigMaps of running pods again every five seconds.
-PERIODIC = ("get", "configmaps")
 
 
 @pytest.fixture
@@ -101,8 +99,8 @@ async def test_a_simulated_agent_causes_the_requests_of_a_real_one(cluster: Clus
         await until(client, PODS, lambda pods: not pods)
         await asyncio.sleep(2)
     real, simulated = requests_of(cluster, "m1"), requests_of(cluster, "twin")
-    assert real.pop(PERIODIC) == pytest.approx(simulated.pop(PERIODIC), abs=2)
     assert real == simulated
+    assert real["get", "configmaps"] == 1
     assert real["post", "/quarterdeck.internal.v1.Views/Follow"] == 1
 
 

@@ -14,7 +14,6 @@ from typing import Final
 import grpc
 
 from chaos.flood.simulated_agent import CLOCK, RAND, SimulatedAgent
-from controlplane.base.failure_timings import refresh_interval_s
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.kube.network_policies import NETWORK_POLICIES
@@ -24,8 +23,9 @@ from controlplane.views.contents import KINDS
 from controlplane.views.node_view import NodeView
 from controlplane.views.topics import Topic
 from node.kubelet.api_variables import ApiVariables
+from node.kubelet.pod_objects import PodObjects
 from node.kubelet.service_links import ServiceLinks
-from node.storage.pod_sources import ApiSources, NotNowError, PodSources, SharedSources
+from node.storage.pod_sources import NotNowError, PodSources
 
 __all__ = ["BusyAgent"]
 
@@ -60,7 +60,7 @@ class BusyAgent(SimulatedAgent):
         self.view = NodeView(self._client, name, [*KINDS.values(), NETWORK_POLICIES], clock=CLOCK, rand=RAND)
         self.view.topics.update((resource, _DiscardedTopic(resource, self.view)) for resource in KINDS)
         self._events = EventRecorder(self._client, "kubelet", host=name, clock=CLOCK, rand=RAND)
-        self._sources = ApiSources(self._client, CLOCK)
+        self._sources = PodObjects(self.view, self._client, CLOCK)
         self._api = ApiVariables(self._client, CLOCK, lambda: self.session.connected)
         self._links = ServiceLinks(self._client, CLOCK, lambda: self.session.connected)
         self._tasks = asyncio.TaskGroup()
@@ -70,7 +70,8 @@ class BusyAgent(SimulatedAgent):
     async def run(self) -> None:
         """Run until cancelled."""
         async with self._client, self._tasks:
-            for work in (self.session.run(), self.view.run(), self._events.run(), self._refresh_volumes()):
+            refreshing = self._sources.run(self._started.keys, self._refresh, lambda: self.session.slack_s)
+            for work in (self.session.run(), self.view.run(), self._events.run(), refreshing):
                 self._tasks.create_task(work)
 
     def start(self, pod: Pod) -> None:
@@ -112,15 +113,12 @@ class BusyAgent(SimulatedAgent):
         self._started[meta.uid] = part.SerializeToString()
         self.report(pod, "Running")
 
-    async def _refresh_volumes(self) -> None:
-        while True:
-            await CLOCK.sleep(refresh_interval_s(self.session.slack_s))
-            sources = SharedSources(self._sources)
-            for part in list(self._started.values()):
-                try:
-                    await _read_volumes(Pod.FromString(part), sources)
-                except NotNowError as error:
-                    log.debug("%s cannot refresh a volume: %s", self.name, error)
+    async def _refresh(self, uid: str, sources: PodSources) -> None:
+        if uid in self._started:
+            try:
+                await _read_volumes(Pod.FromString(self._started[uid]), sources)
+            except NotNowError as error:
+                log.debug("%s cannot refresh a volume: %s", self.name, error)
 
 
 async def _read_volumes(pod: Pod, sources: PodSources) -> None:
