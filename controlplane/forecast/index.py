@@ -87,6 +87,7 @@ class ClusterIndex:
         self.agents = {name for name, node in self.nodes.items() if has_agent(node, None, None, 0.0)}
         is_ours = objects.version is None or "quarterdeck" in objects.version or self.agents
         self.stock = None if is_ours else StockRules(objects, self.nodes, listed)
+        self.lowest_priority = min((pod.spec.priority for pod in self.pods.values()), default=0)
         self.owners = {uid: owner_uid(pod) for uid, pod in self.pods.items()}
         self.names = {uid: queue_key(pod) for uid, pod in self.pods.items()}
         self.immobile = {uid for uid, pod in self.pods.items() if belongs_to_node(pod)}

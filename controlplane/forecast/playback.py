@@ -121,6 +121,8 @@ class Playback:
         self._lingering: set[str] = set()
         #: Why each of these replacements gets a node, but cannot start.
         self._unattached: dict[str, str] = {}
+        #: The lost pods whose replacements could preempt others, and the time from which they may.
+        self._preempts_from_s: dict[str, float] = {}
 
     # -- the two faults ----------------------------------------------------------------------------------------------
 
@@ -149,6 +151,9 @@ class Playback:
                 self.stuck[uid] = why
             else:
                 due[stays_s].append(uid)
+                if pod.spec.priority > index.lowest_priority:
+                    self._preempts_from_s[uid] = lifecycle.deleted_after_s(pod)
+                    due.setdefault(self._preempts_from_s[uid], [])
         for one in failing_over:
             simulation.replace_volume(one.moved())
         for self._now_s, uids in sorted(due.items()):
@@ -275,7 +280,7 @@ class Playback:
         index = self.index
         while self._wanted:
             obstacles = {uid: self._obstacle(uid) for uid in self._wanted}
-            outcome = index.simulation.place(index.replacement(uid) for uid, why in obstacles.items() if not why)
+            outcome = index.simulation.place(self._replacement(uid) for uid, why in obstacles.items() if not why)
             for uid, why in obstacles.items():
                 self.stuck.pop(uid, None)
                 self.unplaced.pop(uid, None)
@@ -298,6 +303,14 @@ class Playback:
                         self._delete(victim)
             if not outcome.victims and not (outcome.nodes and any(obstacles.values())):
                 return
+
+    def _replacement(self, uid: str) -> Pod:
+        pod = self.index.replacement(uid)
+        if self._now_s >= self._preempts_from_s.get(uid, 0.0):
+            return pod
+        waiting = Pod(metadata=pod.metadata, spec=pod.spec)
+        waiting.spec.preemptionPolicy = "Never"
+        return waiting
 
     def _obstacle(self, uid: str) -> str:
         """Why the replacement of a pod cannot be created now, or an empty string."""

@@ -34,12 +34,12 @@ from controlplane.client.interface import (
 from controlplane.kube.conditions import set_condition
 from controlplane.kube.objects import node_serves, pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
-from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.pod_moves import MOVES_TO
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler import metrics
+from controlplane.scheduler.lost_pods import LostPods
 from controlplane.scheduler.moving_nodes import ConnectedNodes, MovingNodes
 from controlplane.scheduler.plan import Candidate, Failure, Placement, Strategy, mark_of, plan
 from controlplane.scheduler.preemptor import Preemptor
@@ -119,8 +119,7 @@ class Scheduler:
         self._wake = asyncio.Event()
         self._batch_size = BATCH_MAX
         self._gated: set[str] = set()
-        #: Node -> uid -> its lost pods. They count only while the node serves, so that they block no replacement.
-        self._lost: dict[str, dict[str, Pod]] = {}
+        self._lost = LostPods()
         metrics.PENDING.labels("gated").set(0)
         results = ("scheduled", "unschedulable", "error")
         self._attempts = {result: metrics.ATTEMPTS.labels(result, name) for result in results}
@@ -196,7 +195,7 @@ class Scheduler:
                 awaited = self._preemptor.keeps_room_on(old.metadata.name)
                 self._retry_unschedulable("NodeDelete", only_related=not awaited)
             return
-        for pod in list(self._lost.get(new.metadata.name, {}).values()):
+        for pod in self._lost.on_node(new.metadata.name):
             self._pod_changed(pod, pod)
         change = self._table.set_node(new)
         if change is NodeChange.NONE:
@@ -217,21 +216,16 @@ class Scheduler:
             self._retry_unschedulable("NamespaceAdd" if old is None else "NamespaceUpdate")
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
-        if old is not None and (lost := self._lost.get(old.spec.nodeName)):
-            lost.pop(old.metadata.uid, None)
-            if not lost:
-                del self._lost[old.spec.nodeName]
+        was_lost = old is not None and self._lost.discard(old)
+        is_lost = new is not None and self._lost.add_if_lost(new)
+        if was_lost and not is_lost:
+            self._retry_unschedulable("AssignedPodDelete")  # its replacement may preempt now
         if new is None:
             if old is not None:
                 self._forget(old)
             return
         uid = new.metadata.uid
-        is_away = False
-        if is_lost(new):
-            self._lost.setdefault(new.spec.nodeName, {})[uid] = new
-            node = self._caches.of(Node).get(new.spec.nodeName)
-            is_away = node is None or not node_serves(node)
-        if is_away or pod_is_finished(new):
+        if (is_lost and not self._serves(new.spec.nodeName)) or pod_is_finished(new):
             self._forget(new)
         elif new.spec.nodeName:
             self._queue.remove(uid)
@@ -248,6 +242,10 @@ class Scheduler:
             self._forget(new)
         elif (new.spec.schedulerName or DEFAULT_SCHEDULER) == self._name:
             self._pending(old, new)
+
+    def _serves(self, name: str) -> bool:
+        node = self._caches.of(Node).get(name)
+        return node is not None and node_serves(node)
 
     def _pending(self, old: Pod | None, new: Pod) -> None:
         uid = new.metadata.uid
@@ -346,7 +344,9 @@ class Scheduler:
                 if isinstance(result, BaseException):
                     raise result
             for failure in decided.failures:
-                if MOVES_TO not in failure.candidate.pod.metadata.annotations:  # no pod is evicted for a move
+                # No pod is evicted for a move, or because of a suspicion.
+                is_move = MOVES_TO in failure.candidate.pod.metadata.annotations
+                if not is_move and not self._lost.has_any_of(failure.candidate.facts.group.controller_uid):
                     self._preemptor.want(failure.candidate)
         except (FencedError, NotLeadingError) as error:
             log.info("scheduling stopped reason=%s", error)  # the term is about to end

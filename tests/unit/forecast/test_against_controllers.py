@@ -62,7 +62,7 @@ async def populate(f: Fleet, rand: Rand, nodes: int) -> None:
     await apply(f, "scheduling.k8s.io/v1", "PriorityClass", "high", value=100)
     big = {"containers": [{"name": "main", "image": "host", "resources": {"requests": {"cpu": "2"}}}]}
     high = rand.randint(1, 2 * nodes - 1)
-    await add_app(f, rand, "high", "Deployment", high, {**big, "priorityClassName": "high"})
+    await add_app(f, rand, "high", "Deployment", high, {**big, "priorityClassName": "high", "tolerations": PATIENT})
     await add_app(f, rand, "low", "Deployment", rand.randint(1, 2 * nodes - high), big)
     apart = [{"topologyKey": HOST, "labelSelector": {"matchLabels": {"app": "apart"}}}]
     affinity = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}}
@@ -120,6 +120,8 @@ async def test_the_forecast_comes_true(seed: int, fault: str) -> None:
         else:
             f.silent.update(place.nodes)
             await f.pass_time(8)
+            if any(one.kind == "preempted" for one in effects):
+                await f.pass_time(46)  # until the lost pods are deleted
         await f.live(1)
         assert services - await served(f) == set(named(effects, "no-endpoint"))
         missing = [apps[name.removeprefix("default/")] for name in named(effects, "no-room", "not-replaced")]

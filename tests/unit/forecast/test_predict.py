@@ -90,8 +90,9 @@ def test_a_preempted_pod_is_displaced_too() -> None:
     s.app("web", [0], cpu="2", spec="priority: 5")
     assert [(one.kind, *one.objects) for one in s.place().failure] == [
         ("no-endpoint", "shop/batch"), ("no-endpoint", "shop/web"), ("no-room", "shop/batch-0"),
-        ("preempted", "shop/batch-0"),
+        ("preempted", "shop/batch-0"), ("late", "shop/web-0"),
     ]  # fmt: skip
+    assert s.failure()[-1] == "the cluster replaces pod shop/web-0 only after 350 s"
     s.lists[Pod][1].spec.preemptionPolicy = "Never"
     assert s.failure()[0] == LASTING
 
@@ -102,7 +103,7 @@ def test_a_preemption_takes_the_pod_of_lowest_priority(nodes: int) -> None:
     s.app("web", [0], cpu="2", spec="priority: 5")
     s.app("middle", [*range(1, nodes), *range(1, nodes - 1)], cpu="2", spec="priority: 3")
     s.app("batch", [nodes - 1], cpu="2")
-    assert s.failure()[-1] == "the scheduler preempts pod shop/batch-0 for pod shop/web-0"
+    assert s.failure()[-2] == "the scheduler preempts pod shop/batch-0 for pod shop/web-0"
 
 
 def test_a_volume_is_stranded_unless_it_fails_over() -> None:

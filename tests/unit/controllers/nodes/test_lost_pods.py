@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
+import yaml
 
 from controlplane.base.rand import SeededRand
 from controlplane.controllers.workloads.lost_pods_decide import decide_lost_pods
@@ -12,6 +14,7 @@ from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_mobility import lost_mark, with_lost_mark
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyRequest
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
 WEB = """
@@ -102,6 +105,21 @@ async def test_a_pending_replacement_does_not_join_the_original_on_the_returning
         await f.live(1.5)
         assert {name for name, pod in (await f.pods()).items() if pod.spec.nodeName} == originals
         await assert_only_originals_remain(f, originals)
+
+
+async def test_a_replacement_preempts_no_pod_while_the_original_may_return() -> None:
+    async with fleet(2) as f:
+        high = "{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: high}, value: 9}"
+        await f.cluster.api.apply(ApplyRequest(manifest=json.dumps(yaml.safe_load(high)).encode()))
+        big = [{"name": "main", "image": "host", "resources": {"requests": {"cpu": "3"}}}]
+        _, node = await start(f, replicas=1, template=template(containers=big, priorityClassName="high"))
+        await f.apply("{apiVersion: v1, kind: Pod, metadata: {name: low}, spec: {}}", containers=big)
+        await f.live(0.5)
+        await silence(f, node)
+        assert await serving(f) == {"low"}
+        await f.client.delete(Node, node)
+        await f.pass_time(12)
+        assert "low" not in await f.pods()
 
 
 async def test_a_template_that_names_the_dead_node_gets_no_replacement() -> None:
