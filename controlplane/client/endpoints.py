@@ -3,28 +3,54 @@
 A client stays with one replica while that replica answers. Reads from a single replica never go back in time, so this
 keeps reads in order without extra cost. If the replica does not answer, the client switches to the next one. Unless the
 caller names the first endpoint, it is chosen at random, so that clients are spread over the replicas.
+
+A slow replica keeps its connections, because a new one would cost it a handshake. A stream leaves a silent replica only
+after another replica has answered (:meth:`EndpointPool.watching`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import grpc
 
+from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.failure_timings import REPLICA_SILENT_S
+from controlplane.base.patience import Patience, within
 from controlplane.base.rand import Rand
 from controlplane.transport.channel import ChannelOptions, Credentials, credentials_now, new_channel
 
-__all__ = ["CLIENT_CHANNEL_OPTIONS", "ETCD_CHANNEL_OPTIONS", "EndpointPool", "parse_endpoints"]
+__all__ = [
+    "CLIENT_CHANNEL_OPTIONS",
+    "ETCD_CHANNEL_OPTIONS",
+    "PATIENT_CHANNEL_OPTIONS",
+    "EndpointPool",
+    "parse_endpoints",
+]
 
 #: A paused or disconnected replica keeps its connections open, and only a ping reveals that. A ping is
 #: sent after 1 s and may take 1 s, so a long-lived stream notices a failure within 2 s. Single calls have
 #: their own, shorter deadlines.
 CLIENT_CHANNEL_OPTIONS = ChannelOptions(
     keepalive_time_ms=1_000, keepalive_timeout_ms=1_000, reconnect_initial_ms=50, reconnect_max_ms=500
+)
+#: Options for callers that notice a paused replica themselves. A connection ends if the replica's machine acknowledges
+#: nothing for 2 s. A slow process gets a minute for its handshake, and half a minute for a ping.
+PATIENT_CHANNEL_OPTIONS = ChannelOptions(
+    keepalive_time_ms=20_000,
+    keepalive_timeout_ms=2_000,
+    keepalive_without_calls=False,
+    ping_timeout_ms=30_000,
+    idle_ms=30_000,
+    connect_ms=60_000,
+    reconnect_initial_ms=50,
+    reconnect_max_ms=500,
 )
 #: Options for connections to etcd itself. etcd closes connections that ping more often than every 5 s (its
 #: --grpc-keepalive-min-time), or that ping without an open call.
@@ -60,6 +86,9 @@ def parse_endpoints(text: str) -> list[str]:
 _ENDPOINTS_MAX = 64
 #: The time that calls get to end after their channel was replaced. It is longer than their timeout.
 _GRACE_S = 60.0
+#: The longest silence of a replica after which a stream looks for another one.
+_SILENCE_MAX_S: Final = 8.0
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 
 
 class EndpointPool:
@@ -73,6 +102,7 @@ class EndpointPool:
         options: ChannelOptions = CLIENT_CHANNEL_OPTIONS,
         credentials: Credentials | None = None,
         first: str | None = None,
+        clock: Clock | None = None,
     ) -> None:
         if not endpoints:
             raise ConfigError("a client needs at least one endpoint")
@@ -87,10 +117,16 @@ class EndpointPool:
         self.switches = 0
         #: The options of new channels.
         self.options = options
+        #: The time without a sign of life after which :meth:`watching` asks a replica for one.
+        self.ping_s = REPLICA_SILENT_S
+        self._heard_s: dict[str, float] = {}
+        self._patience = Patience(longest_s=_SILENCE_MAX_S)
+        self._clock = clock or SystemClock()
+        self._rand = rand
         self._credentials = credentials
         self._shown = credentials_now(credentials)
         self._channels: dict[str, grpc.aio.Channel] = {}
-        #: Channels with a certificate that has been renewed since. Calls in flight may still use them.
+        #: Channels that were replaced, for example after a renewal of the certificate. Calls may still use them.
         self._outdated: list[grpc.aio.Channel] = []
         self._closing: dict[asyncio.Task[None], grpc.aio.Channel] = {}
 
@@ -132,6 +168,88 @@ class EndpointPool:
         if endpoint == self.current:
             self._current = (self._current + 1) % len(self._endpoints)
             self.switches += 1
+
+    def settle_on(self, endpoint: str) -> None:
+        """Use this endpoint now, and after it the others in a random order. So the clients of a failed replica do not
+        all move to the same one."""
+        self._endpoints.sort(key=lambda one: (one != endpoint, self._rand.random()))
+        self._current = 0
+
+    def renew(self, endpoint: str) -> None:
+        """Use a new connection for further calls to an endpoint. Open calls continue, and replaced channels close once
+        they have no connection. Otherwise those would connect again by themselves."""
+        if endpoint in self._channels:
+            self._outdated.append(self._channels.pop(endpoint))
+        for channel in [one for one in self._outdated if one.get_state() is not grpc.ChannelConnectivity.READY]:
+            self._outdated.remove(channel)
+            closing = asyncio.create_task(channel.close(_GRACE_S))
+            self._closing[closing] = channel
+            closing.add_done_callback(self._closing.pop)
+
+    def heard(self, endpoint: str) -> None:
+        """Record a sign of life of a replica."""
+        self._heard_s[endpoint] = self._clock.monotonic()
+
+    @contextmanager
+    def watching(self, endpoint: str, call: grpc.aio.Call) -> Iterator[None]:
+        """Cancel a stream once its replica is silent and another one answers, or if there is no other one. A read in
+        the block then raises AioRpcError with UNAVAILABLE."""
+
+        async def watch() -> None:
+            await self._until_outdone(endpoint)
+            call.cancel()
+
+        watcher = asyncio.create_task(watch())
+        call.add_done_callback(lambda _: watcher.cancel())
+        try:
+            yield
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if not watcher.done() or watcher.cancelled() or task is None or task.cancelling():
+                raise
+            metadata = grpc.aio.Metadata()
+            text = f"{endpoint} does not answer"
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, metadata, metadata, text) from None
+        finally:
+            watcher.cancel()
+
+    async def _until_outdone(self, endpoint: str) -> None:
+        clock = self._clock
+        await clock.sleep(self.ping_s)
+        while True:
+            began_s = clock.monotonic()
+            if (left_s := self._heard_s.get(endpoint, -math.inf) + self.ping_s - began_s) > 0:
+                await clock.sleep(max(left_s, self.ping_s / 10))
+                continue
+            limit_s = self._patience.limit_s(self.ping_s, began_s)
+            own = asyncio.create_task(self._ping(endpoint))
+            try:
+                with suppress(TimeoutError):
+                    await within(clock, limit_s, asyncio.shield(own))
+                if not own.done() and len(self._endpoints) == 1:
+                    self._patience.missed(limit_s, clock.monotonic())
+                    if self.channel(endpoint).get_state() is grpc.ChannelConnectivity.READY:
+                        self.renew(endpoint)  # the address may be that of a load balancer
+                elif not own.done():
+                    others = (self._ping(one) for one in self._endpoints if one != endpoint)
+                    await run_until_first(asyncio.wait({own}), *others)
+                if self._heard_s.get(endpoint, -math.inf) < began_s:
+                    return
+                self._patience.answered(clock.monotonic() - began_s, clock.monotonic())
+            finally:
+                own.cancel()
+
+    async def _ping(self, endpoint: str) -> None:
+        """Return when a replica has answered, even if only with an error."""
+        while True:
+            try:
+                await self.channel(endpoint).unary_unary(_HEALTH_CHECK)(b"")
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.UNAVAILABLE:
+                    await self._clock.sleep(self.ping_s)
+                    continue
+            self.heard(endpoint)
+            return
 
     def reconnect(self, options: ChannelOptions) -> None:
         """Use new channels with other options. The old ones close when their calls have ended, so they must have no

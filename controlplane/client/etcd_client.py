@@ -149,7 +149,7 @@ class EtcdClient:
         self._budget = RetryBudget(self._clock, self._rand)
         self._timeout_s = timeout_ms / 1000
         self._attempt_timeout_s = attempt_timeout_ms / 1000
-        self._attempt_timeout = AttemptTimeout(self._attempt_timeout_s)
+        self._attempt_timeout = AttemptTimeout(self._attempt_timeout_s, self._clock)
         self._retry_writes = retry_writes and not foreign
         #: The log index that a replica returned for an earlier write, or 0 if there is none yet.
         self._heard_index = 0

@@ -8,7 +8,7 @@ once.
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Self, TypeVar
 
@@ -66,7 +66,7 @@ class GrpcClient(TypedClient):
         first: str | None = None,
     ) -> None:
         rand = rand or SystemRand()
-        self.pool = EndpointPool(endpoints, rand=rand, credentials=credentials, first=first)
+        self.pool = EndpointPool(endpoints, rand=rand, credentials=credentials, first=first, clock=clock)
         self._remote = _RemoteCalls(
             self.pool,
             timeout_s=timeout_ms / 1000,
@@ -146,7 +146,7 @@ class _RemoteCalls:
     ) -> None:
         self._pool = pool
         self._timeout_s = timeout_s
-        self._attempt_timeout = AttemptTimeout(attempt_timeout_s)
+        self._attempt_timeout = AttemptTimeout(attempt_timeout_s, clock)
         self._clock = clock
         self._rand = rand
         self._budget = RetryBudget(self._clock, self._rand)
@@ -211,11 +211,14 @@ class _RemoteCalls:
         finally:
             call.cancel()
 
-    async def _items(self, name: str, endpoint: str, call: AsyncIterable[ResponseT]) -> AsyncIterator[ResponseT]:
+    async def _items(
+        self, name: str, endpoint: str, call: grpc.aio.UnaryStreamCall[RequestT, ResponseT]
+    ) -> AsyncIterator[ResponseT]:
         code = "OK"
         try:
-            async for item in call:
-                yield item
+            with self._pool.watching(endpoint, call):
+                async for item in call:
+                    yield item
         except grpc.aio.AioRpcError as error:
             code = error.code().name
             self._note_failure(endpoint, error)

@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.patience import Patience
 from controlplane.base.rand import Rand
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, UnavailableError
@@ -35,28 +36,31 @@ _FREE_RETRIES: Final = 4
 _BUDGET_BURST, _BUDGET_PER_S = 1_000, 50.0
 #: The longest pause before a retry beyond the budget.
 _OVERDRAWN_S: Final = 4.0
-#: An attempt may take this many times as long as the last answer did, up to this many times the configured timeout.
-_TIMES_LAST_ANSWER, _TIMES_CONFIGURED = 3, 4
+#: Slow answers stretch the timeout of an attempt up to this many times.
+_TIMES_CONFIGURED: Final = 8
 
 
 class AttemptTimeout:
     """Decides how long a client waits for one replica before it tries the next one.
 
     A short timeout soon leaves a dead replica. But if all answers take longer, no request ever succeeds, and the
-    retries add to the load. So the timeout follows the duration of the last answer, as that of TCP does, and doubles
-    after each round over all replicas.
+    retries add to the load. So the timeout doubles after each round over all replicas, and follows the answers that
+    needed more than the configured time. Quicker answers do not count, because an election also delays them.
     """
 
-    def __init__(self, configured_s: float) -> None:
-        self._configured_s = self._first_round_s = configured_s
+    def __init__(self, configured_s: float, clock: Clock) -> None:
+        self._configured_s = configured_s
+        self._clock = clock
+        self._patience = Patience(longest_s=_TIMES_CONFIGURED * configured_s)
 
     def seconds(self, rounds: int) -> float:
         """Return the timeout of an attempt after its request has tried every replica ``rounds`` times."""
-        return max(self._first_round_s, self._configured_s * (1 << min(rounds, 16)))
+        return self._patience.limit_s(self._configured_s * (1 << min(rounds, 16)), self._clock.monotonic())
 
     def answered(self, took_s: float) -> None:
         """Record the duration of a successful attempt."""
-        self._first_round_s = min(_TIMES_LAST_ANSWER * took_s, _TIMES_CONFIGURED * self._configured_s)
+        if took_s > self._configured_s:
+            self._patience.answered(took_s, self._clock.monotonic())
 
 
 class RetryBudget:

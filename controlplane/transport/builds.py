@@ -18,7 +18,7 @@ async def build_at(address: str) -> str:
         return ""
 
 
-async def ask_build(address: str, tls: ssl.SSLContext | None = None) -> str:
+async def ask_build(address: str, tls: ssl.SSLContext | None = None, timeout_s: float | None = _ASK_S) -> str:
     """Return the build that ``/version`` at ``host:port`` reports, or an empty string if that port reports none.
 
     Raises:
@@ -28,7 +28,7 @@ async def ask_build(address: str, tls: ssl.SSLContext | None = None) -> str:
 
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ASK_S)) as session,
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=timeout_s)) as session,
             session.get(f"{'https' if tls else 'http'}://{address}/version", ssl=tls or True) as answer,
         ):
             return str((await answer.json())["gitVersion"]).removeprefix("v")

@@ -38,6 +38,9 @@ class ChannelOptions:
             the connection after the third such ping.
         keepalive_timeout_ms: timeout for the answer to a ping, after which the connection is closed. This detects dead
             hosts.
+        ping_timeout_ms: replaces that timeout for pings. Then ``keepalive_timeout_ms`` limits only the time in which
+            the peer's kernel must acknowledge data, which it also does for a process that is slow or paused.
+        idle_ms: a connection without calls is closed after this time.
         connect_ms: timeout for connecting, including handshakes. If it is too short for a slow link or a busy machine,
             every attempt is cut off and the client never connects. If it is too long, a lost first packet delays the
             connection to a cluster that has recovered; the packet is sent again after a second.
@@ -50,6 +53,8 @@ class ChannelOptions:
     keepalive_time_ms: int = 10_000
     keepalive_timeout_ms: int = 3_000
     keepalive_without_calls: bool = True
+    ping_timeout_ms: int | None = None
+    idle_ms: int = 1_800_000
     connect_ms: int = 2_000
     reconnect_initial_ms: int = 100
     reconnect_max_ms: int = 1_000
@@ -63,7 +68,8 @@ class ChannelOptions:
             ("grpc.keepalive_timeout_ms", self.keepalive_timeout_ms),
             # This is the effective timeout. Without it, gRPC core waits a minute for the answer to a ping
             # (measured with version 1.85).
-            ("grpc.http2.ping_timeout_ms", self.keepalive_timeout_ms),
+            ("grpc.http2.ping_timeout_ms", self.ping_timeout_ms or self.keepalive_timeout_ms),
+            ("grpc.client_idle_timeout_ms", self.idle_ms),
             ("grpc.keepalive_permit_without_calls", int(self.keepalive_without_calls)),
             ("grpc.http2.max_pings_without_data", 0),
             ("grpc.min_reconnect_backoff_ms", self.connect_ms),

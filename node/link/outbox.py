@@ -1,21 +1,23 @@
 """Stores pod statuses until the control plane has acknowledged them. The module uses no clock and no network.
 
-Only the newest report of each pod is kept. A batch that is not acknowledged is sent again. After a reconnect, all
-reports are sent again. The new replica, or a control plane that was restored from a snapshot, may not have the
-acknowledged reports.
+Only the newest report of each pod is kept. A batch that is not acknowledged is sent again in the next session. Any
+other report is sent again only if a replica shows a different status, for example after a restore from a snapshot.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import PodStatusReport, StatusBatch
 
 __all__ = ["BATCH_REPORTS_MAX", "StatusOutbox"]
 
 #: The maximum number of reports in one message. This is about 1 MB with statuses of ordinary size.
 BATCH_REPORTS_MAX: Final = 500
+#: A report removes these conditions by leaving them out. The control plane keeps all others.
+_REMOVABLE: Final = ("PodResizePending", "PodResizeInProgress")
 
 
 class StatusOutbox:
@@ -44,10 +46,17 @@ class StatusOutbox:
     def restore(self, stored: Pod) -> bool:
         """Send the report of a pod again if the stored status differs from it. Return whether it differs."""
         report = self._reports.get(stored.metadata.uid)
-        if report is None or report.status == stored.status:
+        if report is None or _is_part_of(report.status, stored.status):
             return False
         self._unsent[report.uid] = None
         return True
+
+    def compare_with_list(self, pods: Iterable[Pod]) -> None:
+        """Send only those reports of the listed pods that the control plane lacks. The list must be up to date."""
+        for pod in pods:
+            report = self._reports.get(pod.metadata.uid)
+            if report is not None and not (self.restore(pod) or report.terminated or report.uid in self._in_flight):
+                self._unsent.pop(report.uid, None)
 
     def drop(self, uid: str) -> None:
         """Remove the report of a pod whose object was deleted."""
@@ -76,7 +85,30 @@ class StatusOutbox:
         self._in_flight = {}
         return True
 
+    def resend_unacknowledged(self) -> None:
+        """Send the batch in flight again, because its session has ended."""
+        self._unsent = {uid: None for uid in (*self._in_flight, *self._unsent) if uid in self._reports}
+        self._in_flight = {}
+
     def resend_all(self) -> None:
-        """Send all reports again, because a new session has started."""
+        """Send all reports again, for a caller that does not compare them with the stored statuses."""
         self._in_flight = {}
         self._unsent = dict.fromkeys(self._reports)
+
+
+def _is_part_of(reported: PodStatus, stored: PodStatus) -> bool:
+    """Return whether storing a reported status would change nothing. In doubt, return False."""
+    types = {one.type for one in reported.conditions}
+    if any(one.type in _REMOVABLE and one.type not in types for one in stored.conditions):
+        return False
+    return all(one in stored.conditions for one in reported.conditions) and _rest(reported) == _rest(stored)
+
+
+def _rest(status: PodStatus) -> PodStatus:
+    """Return a status without its conditions, and without the fields that only the control plane sets."""
+    rest = PodStatus()
+    rest.CopyFrom(status)
+    rest.ClearField("conditions")
+    rest.ClearField("qosClass")
+    rest.ClearField("nominatedNodeName")
+    return rest

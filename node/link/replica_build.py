@@ -16,7 +16,7 @@ __all__ = ["why_replica_is_too_old"]
 
 
 async def why_replica_is_too_old(channel: grpc.aio.Channel, endpoint: str, credentials: Credentials | None) -> str:
-    """Return why the replica on a channel is too old, or an empty string. Raises TimeoutError.
+    """Return why the replica on a channel is too old, or an empty string. The caller limits the time.
 
     Only a replica of another release costs a second connection.
     """
@@ -26,5 +26,5 @@ async def why_replica_is_too_old(channel: grpc.aio.Channel, endpoint: str, crede
     except grpc.aio.AioRpcError as error:
         if error.code() is grpc.StatusCode.NOT_FOUND:  # the session itself reports all other errors
             tls = credentials.client if isinstance(credentials, Reloader) else None
-            return why_too_old("this replica", await ask_build(endpoint, tls))
+            return why_too_old("this replica", await ask_build(endpoint, tls, timeout_s=None))
     return ""

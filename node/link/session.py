@@ -1,13 +1,16 @@
-"""The session of a node with the control plane. It is one stream to one replica. If this replica fails or does not
-answer, the agent opens a session with another replica.
+"""The session of a node with the control plane. It is one stream to one replica.
 
-A session ends in three cases: the stream breaks, a heartbeat has no answer for :data:`SILENCE_MAX_S`, or the replica
-has not stored statuses for :data:`STATUS_ACK_MAX_S`. Then the agent tries the next replica after a short random pause.
-Without this pause, all agents of a failed replica would connect at the same moment. If no replica is available, the
-agent tries forever, with pauses of at most a second. Meanwhile its pods keep running.
+An agent leaves a replica only if another one does better. It looks for one if its replica has not answered a heartbeat
+for :data:`SILENCE_MAX_S`, says that it is cut off, or is out of date and has not stored statuses for
+:data:`STATUS_ACK_MAX_S`. Meanwhile the session goes on. It ends when another replica sends a welcome, which needs a
+leader. If the replica recovers first, the agent stays.
 
-While replicas are slow, these time limits and pauses are longer; see ``patience``. In a large cluster, the replica
-extends the interval of heartbeats by a *slack*. The limits and the first pause then grow with that too.
+The agent tries one replica after the other, with random pauses, so that the agents of a failed replica do not all
+connect at the same moment. If no replica is available, the agent tries forever, with pauses of at most a second.
+Meanwhile its pods keep running.
+
+All time limits follow ``base.patience``. In a large cluster, the replica extends the interval of heartbeats by a
+*slack*. The limits and the first pause then grow with that too.
 
 A replica confirms a goodbye by ending the stream without an error. Until then, the agent repeats the goodbye in each
 new session, because gRPC discards the unread messages of a cancelled stream.
@@ -21,9 +24,10 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Sequence
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import TYPE_CHECKING, Final, Protocol
 
 import grpc
 
@@ -31,27 +35,27 @@ from controlplane.base import failure_timings
 from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.duplicates import DuplicateMachineError
-from controlplane.base.errors import QuarterdeckError
-from controlplane.base.limits import GRPC_RECV_BYTES_MAX
+from controlplane.base.patience import Patience, Stopwatch, within
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
+from controlplane.client.endpoints import PATIENT_CHANNEL_OPTIONS, EndpointPool
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,
     Assignments,
     Goodbye,
     Heartbeat,
+    HeartbeatAck,
     Hello,
     PodStatusReport,
     ReplicaMessage,
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
-from controlplane.transport.channel import Credentials, credentials_now
+from controlplane.transport.channel import Credentials
 from controlplane.transport.tls import Reloader
 from node import metrics
+from node.link.connections import Connections, RefusedError, SessionEndedError, is_ready, stream_errors
 from node.link.outbox import StatusOutbox
-from node.link.patience import Patience
-from node.link.replica_build import why_replica_is_too_old
 
 if TYPE_CHECKING:
     _Call = grpc.aio.StreamStreamCall[AgentMessage, ReplicaMessage]
@@ -60,15 +64,15 @@ __all__ = ["GOODBYE_MAX_S", "AgentSession", "SessionEndedError", "SessionHandler
 
 log = logging.getLogger("quarterdeck.session")
 
-#: The longest time without an answer to a heartbeat. After that, the replica has probably failed, or is paused or
-#: disconnected.
+#: The usual time limits for the answer to a heartbeat, for a connection, for the Welcome message, and for statuses.
 SILENCE_MAX_S: Final = failure_timings.REPLICA_SILENT_S
-#: The time limits for the connection and for the Welcome message.
 CONNECT_MAX_S: Final = 1.0
 WELCOME_MAX_S: Final = 2.0
-#: The longest time in which a replica must store statuses. After that, the replica may have no quorum, and another
-#: replica may have one.
 STATUS_ACK_MAX_S: Final = 5.0
+#: The limit for a heartbeat grows only to this, so that an agent leaves a paused replica before its node is dead.
+_SILENCE_LONGEST_S: Final = 4.0
+#: All other limits grow to this.
+_LONGEST_S: Final = 60.0
 #: The time in which one replica must confirm a goodbye, and the time that a stopping agent spends on all attempts.
 _CONFIRM_MAX_S: Final = 2.0
 GOODBYE_MAX_S: Final = 6.0
@@ -77,39 +81,17 @@ COALESCE_S: Final = 0.02
 #: The longest pause before the agent tries another replica for the first time. The pause is random.
 MOVE_JITTER_S: Final = 0.2
 RETRY_CAP_S: Final = 1.0
-#: Pauses and the limit for a connection grow at most by this factor. After a partition, the agent must be back within
-#: the five seconds that the leader gives it.
-_RETURN_FACTOR_MAX: Final = 2.0
-#: If the event loop was blocked for this time, for example because the process was paused, the silence of the replica
-#: counts only from now on.
-_OWN_PAUSE_S: Final = 0.25
 #: The longest time between two checks of the time limits and of the node's readiness.
 _LOOK_S: Final = 0.5
 _INTERVAL_S_MAX: Final = failure_timings.LEASE_RENEWAL_S
 
-_CHANNEL_OPTIONS: Final = (
-    ("grpc.max_receive_message_length", 16 * GRPC_RECV_BYTES_MAX),
-    ("grpc.max_send_message_length", 16 * GRPC_RECV_BYTES_MAX),
-    ("grpc.enable_retries", 0),
-    # Each session has its own connection, because a shared subchannel would keep the back-off of the previous attempt.
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
-)
 
+class _Trouble(Enum):
+    """A reason to look for another replica."""
 
-T = TypeVar("T")
-
-
-class SessionEndedError(QuarterdeckError):
-    """The session has ended. The message contains the reason."""
-
-
-class _TooSlowError(SessionEndedError):
-    """The replica has not answered in time."""
-
-
-class _RefusedError(SessionEndedError):
-    """The replica accepts no connection."""
+    SILENT = "the replica answers no heartbeats"
+    CUT_OFF = "the replica is cut off from the leader"
+    NOT_STORING = "the replica stores no pod statuses"
 
 
 class SessionHandler(Protocol):
@@ -144,6 +126,7 @@ class AgentSession:
         handler: the agent.
         credentials: this node's certificate; None: the connection is not encrypted.
         discover: whether to add the replicas in Welcome messages to the endpoints.
+        pool: the pool of the agent's client, which then uses the session's replica and connection.
     """
 
     def __init__(
@@ -155,18 +138,27 @@ class AgentSession:
         rand: Rand,
         credentials: Credentials | None = None,
         discover: bool = True,
+        pool: EndpointPool | None = None,
     ) -> None:
         self._discover = discover
-        self._endpoints = list(dict.fromkeys(endpoints))
+        self._owns_pool = pool is None
+        self._pool = pool or EndpointPool(
+            endpoints, rand=rand, options=PATIENT_CHANNEL_OPTIONS, credentials=credentials, clock=clock
+        )
         self._handler = handler
         self._credentials = credentials
         self._clock = clock
         self._rand = rand
-        self._backoff = Backoff(rand, base_s=0.1, cap_s=RETRY_CAP_S)
-        self._patience = Patience()
+        self._connections = Connections(self._pool, credentials, clock)
+        self._heartbeats = Patience(longest_s=_SILENCE_LONGEST_S)
+        self._welcomes = Patience(longest_s=_LONGEST_S)
+        self._statuses = Patience(longest_s=_LONGEST_S)
         self.outbox = StatusOutbox()
-        #: Statuses wait for the first assignments, from which adopted pods may learn that they are ready.
-        self._has_assignments = False
+        self._open: _OpenSession | None = None
+        #: Set while there is no session, or its replica is in trouble.
+        self._needs_replica = asyncio.Event()
+        #: The digest of the assignments that the handler has. Empty if it is unknown.
+        self._digest = b""
         self._to_send = asyncio.Event()
         self._changed = asyncio.Event()
         #: The Goodbye message to send, and the time until which replicas that refuse connections may return.
@@ -180,12 +172,18 @@ class AgentSession:
         self.slack_s = 0.0
 
     @property
+    def endpoint(self) -> str:
+        """The ``host:port`` of the open session. Empty if there is none."""
+        return "" if self._open is None else self._open.endpoint
+
+    @property
     def connected(self) -> bool:
-        return bool(self.replica)
+        """Whether a replica answers, and the leader hears of that. The fence of volumes depends on both."""
+        return self._open is not None and self._open.has_leader and self._open.trouble is not _Trouble.SILENT
 
     @property
     def silent_s(self) -> float:
-        """The seconds since the last message from a replica."""
+        """The seconds since the last message from a replica with a leader."""
         return self._clock.monotonic() - self._last_contact_s
 
     @property
@@ -223,258 +221,327 @@ class AgentSession:
     async def run(self) -> None:
         """Keep a session open until :meth:`say_goodbye` ends it, or this call is cancelled. Raises
         DuplicateMachineError if another agent runs this node."""
-        order = self._shuffled()
-        failures = 0
-        down: set[str] = set()
-        while True:
-            endpoint = order.pop(0)
-            try:
-                await self._hold(endpoint)
-            except SessionEndedError as ended:
-                down = down | {endpoint} if self._leaving.is_set() and isinstance(ended, _RefusedError) else set()
-                held = bool(self.replica)
-                self.replica = ""
-                metrics.SESSION_MOVES.inc()
-                log.warning("session ended endpoint=%s why=%s", endpoint, ended)
-                if isinstance(ended, _TooSlowError):
-                    self._patience.timed_out(endpoint, len(self._endpoints), self._clock.monotonic())
-                if held:
-                    failures = 0
-                    self._backoff.reset()
-                    order = [e for e in self._shuffled() if e != endpoint]
-                order.append(endpoint)
-            else:
-                self.goodbye_confirmed = True
-                return
-            if self._leaving.is_set():
-                if down.issuperset(order) and self._clock.monotonic() >= self._restart_until_s:
+        self._digest = b""
+        self._needs_replica.set()
+        self._pool.settle_on(self._pool.current)
+        search = asyncio.create_task(self._search(""))
+        try:
+            while (found := await search) is not None:
+                self._open = found
+                self._needs_replica.clear()
+                self.outbox.resend_unacknowledged()
+                self._begin(found.endpoint, found.welcome)
+                search = asyncio.create_task(self._search(found.endpoint))
+                if await self._hold(found, search):
+                    self.goodbye_confirmed = True
                     return
-                await self._clock.sleep(self._rand.random() * MOVE_JITTER_S)
-                continue
-            failures += 1
-            if failures <= len(self._endpoints):
-                # Try all replicas once with short pauses, because most likely only one of them has failed.
-                pause_s = self._rand.random() * (MOVE_JITTER_S if failures == 1 else MOVE_JITTER_S / 4)
-            else:
-                pause_s = self._backoff.next_s()
-            spread_s = self._rand.random() * self.slack_s / 2 if held and self.slack_s else 0.0
-            await wait_event(self._leaving, self._clock, pause_s * self._return_factor + spread_s)
+        finally:
+            search.cancel()
+            await asyncio.gather(search, return_exceptions=True)
+            if self._owns_pool:
+                await self._pool.close()
 
-    @property
-    def _return_factor(self) -> float:
-        return min(_RETURN_FACTOR_MAX, self._patience.factor)
+    async def _hold(self, session: _OpenSession, search: asyncio.Task[_OpenSession | None]) -> bool:
+        """Run a session until it ends, or until the search has found a better one. Return whether the replica has
+        confirmed a goodbye."""
+        try:
+            with stream_errors():
+                await run_until_first(session.run(), asyncio.wait({search}))
+            if session.is_closed:
+                return True
+            why = "another replica has answered first" if session.trouble is None else session.trouble.value
+        except SessionEndedError as ended:
+            why = str(ended)
+        finally:
+            session.call.cancel()
+            self._open = None
+            self.replica = ""
+        self._needs_replica.set()
+        metrics.SESSION_MOVES.inc()
+        log.warning("session ended endpoint=%s why=%s", session.endpoint, why)
+        return False
 
-    def _shuffled(self) -> list[str]:
-        keyed = [(self._rand.random(), endpoint) for endpoint in self._endpoints]
-        return [endpoint for _, endpoint in sorted(keyed)]
-
-    async def _hold(self, endpoint: str) -> None:
-        """Run one session from its connection to its end. Return after a confirmed goodbye. Otherwise raise
-        SessionEndedError."""
-        connect_s = max(CONNECT_MAX_S * self._return_factor, self.slack_s / 2)
-        welcome_s = max(WELCOME_MAX_S * self._patience.factor, self.slack_s)
-        async with _stream(endpoint, self._clock, self._credentials, connect_s) as call:
+    async def _search(self, former: str) -> _OpenSession | None:
+        """Wait until a replica is needed, and return a session with the first one that sends a welcome. The ``former``
+        endpoint is tried last. Return None if the agent stops, and all replicas refuse connections."""
+        while True:
+            await self._needs_replica.wait()
+            if former:
+                await wait_event(self._leaving, self._clock, self._rand.random() * (MOVE_JITTER_S + self.slack_s / 2))
             try:
-                await call.write(AgentMessage(hello=self._handler.hello()))
-                welcome = await _within(self._clock, welcome_s, call.read(), "the replica sent no welcome")
-                if not isinstance(welcome, ReplicaMessage) or not welcome.HasField("welcome"):
-                    raise SessionEndedError("the first message of the replica was not a welcome")
-                self._begin(endpoint, welcome.welcome)
-                await _OpenSession(self, call, welcome.welcome.heartbeat_interval_ms / 1000).run()
-            except grpc.aio.AioRpcError as error:
-                if error.code() is grpc.StatusCode.ALREADY_EXISTS and not self.connected:
-                    raise DuplicateMachineError(error.details()) from error
-                if error.details() == "Internal error from Core":  # grpcio's words for a write to a broken stream
-                    raise SessionEndedError("the stream broke during a write") from error
-                raise SessionEndedError(f"{error.code().name}: {error.details()}") from error
-            except (grpc.aio.UsageError, asyncio.InvalidStateError) as error:
-                raise SessionEndedError(f"stream closed: {error}") from error
+                found = await self._try_in_turn(sorted(self._pool.endpoints, key=lambda one: one == former))
+            finally:
+                self._connections.forget()
+            if found is not None or self._open is None:
+                return found
+
+    async def _try_in_turn(self, endpoints: Sequence[str]) -> _OpenSession | None:
+        """Return a new session. Return None if the open session has recovered, or the agent gives up its goodbye."""
+        backoff = Backoff(self._rand, base_s=0.1, cap_s=RETRY_CAP_S)
+        attempts = refusals = 0
+        while True:
+            if self._open is not None:
+                await self._open.excuse_slow_statuses()
+            if not self._needs_replica.is_set():
+                return None
+            try:
+                if found := await self._attempt(endpoints[attempts % len(endpoints)]):
+                    return found
+            except SessionEndedError as ended:
+                log.warning("no session why=%s", ended)
+                refusals = refusals + 1 if self._leaving.is_set() and isinstance(ended, RefusedError) else 0
+            attempts += 1
+            if not self._leaving.is_set():
+                # Try all replicas once with short pauses, because most likely only one of them has failed.
+                pause_s = self._rand.random() * MOVE_JITTER_S / 4 if attempts < len(endpoints) else backoff.next_s()
+                await wait_event(self._leaving, self._clock, pause_s)
+            elif refusals >= len(endpoints) and self._clock.monotonic() >= self._restart_until_s:
+                return None
+            else:
+                await self._clock.sleep(self._rand.random() * MOVE_JITTER_S)
+
+    async def _attempt(self, endpoint: str) -> _OpenSession | None:
+        """Return a new session, or None if the open one is no worse. Raises SessionEndedError."""
+        if self._open is not None and self._open.endpoint == endpoint:
+            if self._open.trouble is not _Trouble.SILENT:
+                return None
+            if len(self._pool.endpoints) == 1 and self._open.channel is self._pool.channel(endpoint):
+                self._pool.renew(endpoint)  # the address may be that of a load balancer
+        endpoint = await self._connections.first_to_answer(endpoint, self._usual_s(CONNECT_MAX_S))
+        if endpoint == self.endpoint:  # the answers to the heartbeats probably follow
+            await self._clock.sleep(self._heartbeats.limit_s(_LOOK_S, self._clock.monotonic()))
+        if not self._needs_replica.is_set():
+            return None
+        channel = self._pool.channel(endpoint)
+        with stream_errors():
+            call = NodesStub(channel).Session()
+            try:
+                return _OpenSession(self, endpoint, channel, call, await self._say_hello(endpoint, call))
+            except BaseException:
+                call.cancel()
+                raise
+
+    async def _say_hello(self, endpoint: str, call: _Call) -> Welcome:
+        hello = self._handler.hello()
+        hello.chooses_replica = True
+        hello.assignments_digest = self._digest
+        began_s = self._clock.monotonic()
+        limit_s = self._welcomes.limit_s(self._usual_s(WELCOME_MAX_S), began_s)
+        try:
+            welcome = await within(self._clock, limit_s, _welcome(call, hello))
+        except TimeoutError:
+            self._welcomes.missed(limit_s, self._clock.monotonic())
+            raise SessionEndedError(f"{endpoint} sent no welcome within {limit_s:.1f} s") from None
+        self._welcomes.answered(self._clock.monotonic() - began_s, self._clock.monotonic())
+        if hello.assignments_digest not in (b"", self._digest):
+            raise SessionEndedError(f"the node's pods have changed since the hello to {endpoint}")
+        return welcome
+
+    def _usual_s(self, limit_s: float) -> float:
+        """Return a time limit for the size of this cluster."""
+        return limit_s * max(1.0, self.slack_s / 2)
 
     def _begin(self, endpoint: str, welcome: Welcome) -> None:
         self.replica = welcome.replica or endpoint
-        self._note_contact()
-        for known in welcome.endpoints if self._discover else ():
-            if known not in self._endpoints:
-                self._endpoints.append(known)
+        self._last_contact_s = self._clock.monotonic()
+        self._pool.add(welcome.endpoints if self._discover else ())
+        self._pool.settle_on(endpoint)
         log.info("session opened replica=%s endpoint=%s pods=%s", self.replica, endpoint, welcome.pod_cidr)
-        self.outbox.resend_all()
         self._to_send.set()
         self._handler.welcomed(welcome)
 
-    def _note_contact(self) -> None:
-        self._last_contact_s = self._clock.monotonic()
-
 
 class _OpenSession:
-    """One open session. It reads messages, and sends heartbeats and statuses, until the session ends."""
+    """One open session. It reads messages, sends heartbeats and statuses, and judges its replica."""
 
-    def __init__(self, session: AgentSession, call: _Call, interval_s: float) -> None:
+    def __init__(
+        self, session: AgentSession, endpoint: str, channel: grpc.aio.Channel, call: _Call, welcome: Welcome
+    ) -> None:
+        self.endpoint = endpoint
+        self.channel = channel
+        self.call = call
+        self.welcome = welcome
+        self.trouble: _Trouble | None = None
+        #: Whether the replica has confirmed the goodbye.
+        self.is_closed = False
         self._session = session
-        self._call = call
         self._clock = session._clock
-        self._interval_s = min(max(interval_s, 0.05), _INTERVAL_S_MAX)
-        self._sequence = 0
-        #: Heartbeats without an answer: their sequence numbers and the times at which they were sent.
+        self._interval_s = min(max(welcome.heartbeat_interval_ms / 1000, 0.05), _INTERVAL_S_MAX)
+        self._contact = HeartbeatAck.REACHES_LEADER
+        self._stopwatch = Stopwatch(self._clock.monotonic(), step_s=1.2 * _LOOK_S)
+        #: Heartbeats without an answer: their sequence numbers, and the stopwatch's times at which they were sent.
         self._unanswered: deque[tuple[int, float]] = deque()
         self._batch_sent_s: float | None = None
+        #: Statuses wait for the first assignments. These show which statuses are stored, and adopted pods may learn
+        #: from them that they are ready.
+        self._has_assignments = False
         self._said_goodbye = self._has_slack = False
-        # grpc.aio allows one write at a time on a stream.
-        self._write_turn = asyncio.Lock()
+        # grpc.aio allows one write at a time on a stream, and a paused replica can block a write.
+        self._outgoing: asyncio.Queue[AgentMessage] = asyncio.Queue()
+
+    @property
+    def has_leader(self) -> bool:
+        return self._contact == HeartbeatAck.REACHES_LEADER
 
     async def run(self) -> None:
         """Return after a Goodbye message, when the replica has read it and closes the stream. Until then, continue to
         read. If the read was cancelled, gRPC would cancel the whole call, and the last message might be lost."""
-        await run_until_first(self._read(), self._send_heartbeats(), self._send())
+        await run_until_first(self._read(), self._write(), self._send_heartbeats(), self._send_statuses())
 
-    async def _write(self, message: AgentMessage) -> None:
-        async with self._write_turn:
-            if not self._said_goodbye:
-                self._said_goodbye = message.HasField("goodbye")
-                await self._call.write(message)
+    async def excuse_slow_statuses(self) -> None:
+        """Wait longer for the statuses if the replica is ready. It then has every write, so it is only busy, and a move
+        would discard its work."""
+        if self.trouble is not _Trouble.NOT_STORING:
+            return
+        is_busy = await is_ready(self.channel, self._clock, _SILENCE_LONGEST_S)
+        if is_busy and self._batch_sent_s is not None and self._session._open is self:
+            now_s = self._clock.monotonic()
+            self._session._statuses.missed(self._stopwatch.read(now_s) - self._batch_sent_s, now_s)
+            self._judge()
+
+    def _judge(self) -> float:
+        """Update :attr:`trouble`. Return the seconds until the next heartbeat is overdue."""
+        if self._said_goodbye:  # the replica answers no more heartbeats
+            return math.inf
+        session = self._session
+        now_s = self._clock.monotonic()
+        counted_s = self._stopwatch.read(now_s)
+        left_s = math.inf
+        if self._unanswered:
+            limit_s = session._heartbeats.limit_s(session._usual_s(SILENCE_MAX_S), now_s)
+            left_s = self._unanswered[0][1] + limit_s - counted_s
+        if self._batch_sent_s is not None and not self.has_leader:
+            self._batch_sent_s = counted_s
+        stored_s = 0.0 if self._batch_sent_s is None else counted_s - self._batch_sent_s
+        if left_s <= 0:
+            self.trouble = _Trouble.SILENT
+        elif self._contact == HeartbeatAck.CUT_OFF:
+            self.trouble = _Trouble.CUT_OFF
+        elif stored_s and stored_s > session._statuses.limit_s(session._usual_s(STATUS_ACK_MAX_S), now_s):
+            self.trouble = _Trouble.NOT_STORING
+        else:
+            self.trouble = None
+        if self.trouble is None:
+            session._needs_replica.clear()
+        else:
+            session._needs_replica.set()
+        return left_s if left_s > 0 else math.inf
 
     async def _read(self) -> None:
         session = self._session
-        while True:
-            message = await self._call.read()
-            if not isinstance(message, ReplicaMessage):
-                if self._said_goodbye:
-                    return
-                raise SessionEndedError("closed by the replica")
-            session._note_contact()
+        while isinstance(message := await self.call.read(), ReplicaMessage):
             match message.WhichOneof("message"):
                 case "heartbeat_ack":
-                    session.slack_s = min(message.heartbeat_ack.slack_ms / 1000, _INTERVAL_S_MAX)
-                    self._has_slack = True
-                    if message.heartbeat_ack.revoked and isinstance(session._credentials, Reloader):
-                        session._credentials.learn(Revocations(dict(message.heartbeat_ack.revoked)))
-                    while self._unanswered and self._unanswered[0][0] <= message.heartbeat_ack.sequence:
-                        now_s = self._clock.monotonic()
-                        session._patience.answered(now_s - self._unanswered.popleft()[1], now_s)
+                    self._take_answer(message.heartbeat_ack)
                 case "welcome":
-                    # The state of the control plane was replaced by a snapshot, so later statuses are lost there.
-                    self._batch_sent_s = None
-                    session._begin(session.replica, message.welcome)
+                    session._begin(self.endpoint, message.welcome)
                 case "assignments":
-                    session._handler.assigned(message.assignments)
-                    if not session._has_assignments:
-                        session._has_assignments = True
-                        session._to_send.set()
-                    for pod in message.assignments.upserts:
-                        if session.outbox.restore(pod):
-                            session._to_send.set()
+                    self._take_assignments(message.assignments)
                 case "status_ack":
-                    if session.outbox.ack(message.status_ack.sequence):
+                    if session.outbox.ack(message.status_ack.sequence) and self._batch_sent_s is not None:
+                        self._note_delay(session._statuses, self._batch_sent_s)
                         self._batch_sent_s = None
                         session._changed.set()
                         session._to_send.set()
                 case _:
                     pass  # ignore messages of later protocol versions
+            self._judge()
+            session._pool.heard(self.endpoint)
+            if self.has_leader:
+                session._last_contact_s = self._clock.monotonic()
+        if not self._said_goodbye:
+            raise SessionEndedError("closed by the replica")
+        self.is_closed = True
+
+    def _take_answer(self, ack: HeartbeatAck) -> None:
+        session = self._session
+        session.slack_s = min(ack.slack_ms / 1000, _INTERVAL_S_MAX)
+        session._digest = ack.assignments_digest or session._digest
+        self._has_slack = True
+        self._contact = ack.leader_contact
+        if ack.revoked and isinstance(session._credentials, Reloader):
+            session._credentials.learn(Revocations(dict(ack.revoked)))
+        while self._unanswered and self._unanswered[0][0] <= ack.sequence:
+            self._note_delay(session._heartbeats, self._unanswered.popleft()[1])
+
+    def _take_assignments(self, assignments: Assignments) -> None:
+        session = self._session
+        session._digest = b""
+        session._handler.assigned(assignments)
+        if assignments.full:
+            session.outbox.compare_with_list(assignments.upserts)
+        else:
+            for pod in assignments.upserts:
+                session.outbox.restore(pod)
+        self._has_assignments = True
+        session._changed.set()
+        session._to_send.set()
+
+    def _note_delay(self, patience: Patience, sent_s: float) -> None:
+        now_s = self._clock.monotonic()
+        patience.answered(self._stopwatch.read(now_s) - sent_s, now_s)
+
+    async def _write(self) -> None:
+        while True:
+            message = await self._outgoing.get()
+            self._said_goodbye = message.HasField("goodbye")
+            await self.call.write(message)
+            if self._said_goodbye:
+                await self.call.done_writing()
+                await asyncio.Event().wait()
 
     async def _send_heartbeats(self) -> None:
-        clock = self._clock
-        due_s, sent_s, said = clock.monotonic(), -math.inf, Heartbeat()
+        session = self._session
+        handler = session._handler
+        sent_s = -math.inf
+        said = Heartbeat()
         #: The share of the slack before the next heartbeat. It varies, so that agents that move together drift apart.
         share = 1.0
-        while not self._said_goodbye:
-            now = clock.monotonic()
-            if now - due_s > _OWN_PAUSE_S:
-                # This process was paused, and not the replica. The replica's answers are still in the socket.
-                self._unanswered = deque((sequence, now) for sequence, _ in self._unanswered)
-                self._batch_sent_s = now if self._batch_sent_s is not None else None
-            factor = max(self._session._patience.factor, self._session.slack_s / 2 / SILENCE_MAX_S)
-            silence_s = SILENCE_MAX_S * factor
-            if self._unanswered and now - self._unanswered[0][1] >= silence_s:
-                raise _TooSlowError(f"no answer to a heartbeat for {now - self._unanswered[0][1]:.1f} s")
-            if self._batch_sent_s is not None and now - self._batch_sent_s > STATUS_ACK_MAX_S * factor:
-                raise _TooSlowError(f"the replica has not stored the pod statuses for {now - self._batch_sent_s:.1f} s")
-            handler, slack_s = self._session._handler, self._session.slack_s
-            beat = Heartbeat(sequence=self._sequence, pressures=handler.pressures(), not_ready=handler.not_ready())
+        while True:
+            now_s = self._clock.monotonic()
+            beat = Heartbeat(sequence=said.sequence, pressures=handler.pressures(), not_ready=handler.not_ready())
             beat.network_problem = handler.network_problem()
             # A new session has no slack until the replica has granted one.
-            next_beat_s = sent_s + self._interval_s + (share * slack_s if self._has_slack else 0.0)
-            if now >= next_beat_s or beat != said:
-                beat.sequence = self._sequence = self._sequence + 1
-                sent_s, said, next_beat_s = now, beat, now + self._interval_s
-                share = 1 - self._session._rand.random() / 10 if slack_s else 1.0
-                self._unanswered.append((self._sequence, now))
-                # The write has a time limit, because a paused replica could block it, and this loop must continue.
-                await _within(
-                    clock, silence_s, self._write(AgentMessage(heartbeat=beat)), "the heartbeat could not be sent"
-                )
-            due_s = min(next_beat_s, now + _LOOK_S)
-            if self._unanswered and self._unanswered[0][1] + silence_s < due_s:
-                due_s = self._unanswered[0][1] + silence_s
-            await clock.sleep(max(0.001, due_s - clock.monotonic()))
-        # After a goodbye, the replica answers no more heartbeats.
-        await clock.sleep(_CONFIRM_MAX_S)
-        raise _TooSlowError(f"the replica has not confirmed the agent's shutdown within {_CONFIRM_MAX_S:g} s")
+            due_s = sent_s + self._interval_s + (share * session.slack_s if self._has_slack else 0.0)
+            if now_s >= due_s or beat != said:
+                sent_s = now_s
+                due_s = now_s + self._interval_s
+                share = 1 - session._rand.random() / 10 if session.slack_s else 1.0
+                if self._outgoing.empty():
+                    beat.sequence += 1
+                    said = beat
+                    self._unanswered.append((beat.sequence, self._stopwatch.read(now_s)))
+                    self._outgoing.put_nowait(AgentMessage(heartbeat=beat))
+            await self._clock.sleep(max(0.001, min(due_s - now_s, self._judge(), _LOOK_S)))
 
-    async def _send(self) -> None:
+    async def _send_statuses(self) -> None:
         session = self._session
         while True:
             await session._to_send.wait()
             if session._goodbye is None:
                 await self._clock.sleep(COALESCE_S)
             session._to_send.clear()
-            batch = session.outbox.next_batch() if session._has_assignments or session._goodbye else None
+            batch = session.outbox.next_batch() if self._has_assignments or session._goodbye else None
             if batch is not None:
-                self._batch_sent_s = self._clock.monotonic()
-                await self._write(AgentMessage(statuses=batch))
-            if session._goodbye is not None and not self._said_goodbye:
-                await self._write(AgentMessage(goodbye=session._goodbye))
-                await self._call.done_writing()
+                self._batch_sent_s = self._stopwatch.read(self._clock.monotonic())
+                self._outgoing.put_nowait(AgentMessage(statuses=batch))
+            if session._goodbye is not None:
+                self._outgoing.put_nowait(AgentMessage(goodbye=session._goodbye))
+                limit_s = session._heartbeats.limit_s(_CONFIRM_MAX_S, self._clock.monotonic())
+                with suppress(TimeoutError):
+                    await within(self._clock, limit_s, asyncio.Event().wait())  # the end of the stream cancels this
+                raise SessionEndedError(f"the replica has not confirmed the agent's shutdown within {limit_s:.1f} s")
 
 
-@asynccontextmanager
-async def _stream(
-    endpoint: str, clock: Clock, credentials: Credentials | None, connect_s: float
-) -> AsyncIterator[_Call]:
-    """Open a session stream on a new connection. Raises SessionEndedError if the connection takes too long."""
-    now = credentials_now(credentials)
-    if now is None:
-        channel = grpc.aio.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
-    else:
-        channel = grpc.aio.secure_channel(endpoint, now, options=_CHANNEL_OPTIONS)
+async def _welcome(call: _Call, hello: Hello) -> Welcome:
+    """Say hello, and return the answer. Raises DuplicateMachineError, SessionEndedError and the errors of gRPC."""
     try:
-        await _within(clock, connect_s, _connected(channel), "no connection")
-        try:
-            checking = why_replica_is_too_old(channel, endpoint, credentials)
-            if why := await _within(clock, connect_s + WELCOME_MAX_S, checking, "the replica did not tell its release"):
-                raise SessionEndedError(why)
-        except TimeoutError as error:
-            raise _TooSlowError("the replica did not tell its release") from error
-        call = NodesStub(channel).Session()
-        try:
-            yield call
-        finally:
-            call.cancel()
-    finally:
-        await channel.close()
-
-
-async def _connected(channel: grpc.aio.Channel) -> None:
-    """Return when the channel is connected. Raise an error immediately if the connection is refused, and do not try
-    again."""
-    state = channel.get_state(try_to_connect=True)
-    while state is not grpc.ChannelConnectivity.READY:
-        if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            raise _RefusedError("the connection was refused")
-        await channel.wait_for_state_change(state)
-        state = channel.get_state(try_to_connect=True)
-
-
-async def _within(clock: Clock, timeout_s: float, awaitable: Awaitable[T], what: str) -> T:
-    """Return the result of ``awaitable``. Raise SessionEndedError after ``timeout_s`` seconds."""
-    work = asyncio.ensure_future(awaitable)
-    sleeper = asyncio.ensure_future(clock.sleep(timeout_s))
-    try:
-        await asyncio.wait({work, sleeper}, return_when=asyncio.FIRST_COMPLETED)
-        if not work.done():
-            raise _TooSlowError(f"{what} within {timeout_s:g} s")
-        return work.result()
-    finally:
-        sleeper.cancel()
-        if not work.done():
-            work.cancel()
-        elif not work.cancelled():
-            work.exception()  # read the exception, because asyncio would otherwise log it if this wait was cancelled
+        await call.write(AgentMessage(hello=hello))
+        answer = await call.read()
+    except grpc.aio.AioRpcError as error:
+        if error.code() is grpc.StatusCode.ALREADY_EXISTS:
+            raise DuplicateMachineError(error.details()) from error
+        raise
+    if not isinstance(answer, ReplicaMessage) or not answer.HasField("welcome"):
+        raise SessionEndedError("the first message of the replica was not a welcome")
+    return answer.welcome

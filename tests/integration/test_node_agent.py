@@ -355,7 +355,7 @@ async def test_a_dead_endpoint_costs_no_wait(monkeypatch: pytest.MonkeyPatch) ->
     gone = f"127.0.0.1:{free_port()}"
     session = AgentSession([gone], _Silent(), clock=SystemClock(), rand=SystemRand())
     with pytest.raises(SessionEndedError, match="refused"):
-        await session._hold(gone)
+        await session._attempt(gone)
 
 
 class _Silent:

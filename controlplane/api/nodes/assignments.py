@@ -8,10 +8,14 @@ A status that the agent has reported is not sent back. A status from any other w
 gate, end the pod, or overwrite a value that the agent must restore.
 
 Unsent changes are kept as the newest state of each pod. So a slow agent needs only a limited amount of memory.
+
+The uids and versions of the pods have a digest. An agent that moves names its digest, and gets no list if that is the
+digest of the list. A restore from a snapshot brings back older versions, so it changes the digest.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from typing import Final
 
@@ -35,11 +39,15 @@ class AssignmentLog:
         self._removed: dict[str, None] = {}
         self._listed: int | None = None  # revision of the full list; None before there is one
         self._revision = 0
+        self._has_new_digest = False
 
-    def start(self, pods: Iterable[Pod], revision: int) -> node_pb2.Assignments:
-        """The message with the full list, which was read at ``revision``. Earlier changes are merged into the list."""
+    def start(self, pods: Iterable[Pod], revision: int, held_digest: bytes = b"") -> node_pb2.Assignments:
+        """Return the message with the full list, which was read at ``revision``, or an empty message if the agent holds
+        that list. Earlier changes are merged into the list."""
         pods = list(pods)
         self._told = {pod.metadata.uid: _version(pod) for pod in pods}
+        self._has_new_digest = True
+        is_held = held_digest == self._digest()
         early_upserts, self._upserts = self._upserts, {}
         early_removed, self._removed = self._removed, {}
         self._listed = self._revision = revision
@@ -47,7 +55,7 @@ class AssignmentLog:
             self.changed(None, pod)
         for uid in early_removed:
             self._gone(uid)
-        return node_pb2.Assignments(revision=revision, full=True, upserts=pods)
+        return node_pb2.Assignments(revision=revision, full=not is_held, upserts=() if is_held else pods)
 
     def reporting(self, pod: Pod, phase: str | None) -> None:
         """Note that a report of the agent, with this phase, is about to replace the status of the stored ``pod``.
@@ -75,6 +83,7 @@ class AssignmentLog:
             return False
         to_tell = told is None or old is None or _concerns_agent(old, new) or self._has_status_news(old, new)
         self._told[uid] = version
+        self._has_new_digest = True
         if to_tell or uid in self._upserts:
             self._upserts[uid] = new
         return to_tell
@@ -89,6 +98,16 @@ class AssignmentLog:
         self._removed.clear()
         self._revision = max([self._revision, *(_version(pod) for pod in pods)])
         return node_pb2.Assignments(revision=self._revision, upserts=pods, removed_uids=removed)
+
+    def take_digest(self) -> bytes:
+        """Return the digest of all that was taken, unless it was returned before or changes are still unsent."""
+        if not self._has_new_digest or self._upserts or self._removed:
+            return b""
+        self._has_new_digest = False
+        return self._digest()
+
+    def _digest(self) -> bytes:
+        return hashlib.blake2b(repr(sorted(self._told.items())).encode(), digest_size=16).digest()
 
     def _has_status_news(self, old: Pod, new: Pod) -> bool:
         replaced, phase = self._reported.get(new.metadata.uid, (0, ""))
@@ -108,6 +127,7 @@ class AssignmentLog:
             return False
         if self._told.pop(uid, None) is None:
             return False
+        self._has_new_digest = True
         self._removed[uid] = None
         return True
 

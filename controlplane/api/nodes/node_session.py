@@ -68,8 +68,10 @@ class NodeSession:
         self.boot_id = hello.boot_id
         #: Views came with the same release as slower heartbeats.
         self.expects_view = hello.adapts_heartbeats
+        self.chooses_replica = hello.chooses_replica
+        self._contact = node_pb2.HeartbeatAck.REACHES_LEADER
         self._hello = hello
-        #: Why the node cannot run pods now; empty if it can. ``on_ready`` is called when this changes.
+        #: Why the node cannot run pods now; empty if it can. ``on_ready`` is called after each change.
         self.not_ready = hello.not_ready[:_NOT_READY_CHARS_MAX]
         self._on_ready = on_ready
         self._status_outdated = asyncio.Event()
@@ -105,6 +107,11 @@ class NodeSession:
         self._closed = asyncio.Event()
         self._close_error: StatusError | None = None
 
+    @property
+    def is_welcomed(self) -> bool:
+        """Whether the agent may send heartbeats. Until then, its silence is the replica's fault."""
+        return self._welcomed is not None
+
     def pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         """Handle a change of one of this node's pods in the replica's pod cache."""
         if self._assignments.changed(old, new):
@@ -121,6 +128,13 @@ class NodeSession:
             self._heartbeat, self.last_heard_s = 0, min(self._clock.monotonic(), self.last_heard_s + self.slack_s)
             self._to_send.set()
 
+    def tell_contact(self, contact: node_pb2.HeartbeatAck.LeaderContact.ValueType) -> None:
+        """Tell the agent now whether this replica reaches a leader."""
+        if self.chooses_replica and contact != self._contact:
+            self._contact = contact
+            self._heartbeat = self._heartbeat or 0
+            self._to_send.set()
+
     def close(self, error: StatusError) -> None:
         """End the stream with this error."""
         if self._close_error is None:
@@ -135,9 +149,10 @@ class NodeSession:
 
     def renew(self) -> None:
         """Start again after the state was replaced. The node is registered again. The agent gets a new welcome and its
-        full list of pods, and reports the status of all pods again."""
+        full list of pods, and reports the statuses again that differ from it."""
         self._assignments = AssignmentLog()
         self._full = None
+        self._hello.assignments_digest = b""
         self._renewal.set()
 
     def replicas_changed(self, endpoints: Sequence[str]) -> None:
@@ -167,6 +182,8 @@ class NodeSession:
         """Run the session until the agent ends the stream. ``welcome`` registers the node. Raises StatusError, or the
         error that :meth:`close` was called with."""
         self._welcomed = await welcome()
+        self.last_heard_s = self._clock.monotonic()
+        self._on_ready()  # the agent closes its former session now
         await send(node_pb2.ReplicaMessage(welcome=self._welcomed))
 
         async def converse() -> None:
@@ -289,7 +306,8 @@ class NodeSession:
                 continue  # the session was renewed in the meantime
             if renewed is not None:
                 self._welcome, renewed = renewed, None
-            self._full = assignments.start(pods, revision)
+            self._full = assignments.start(pods, revision, self._hello.assignments_digest)
+            self._hello.assignments_digest = b""
             self._to_send.set()
             await self._renewal.wait()
 
@@ -323,6 +341,9 @@ class NodeSession:
                 sequence, self._heartbeat = self._heartbeat, None
                 self.slack_s = self._wanted_slack_s() if self._hello.adapts_heartbeats else 0.0
                 ack = node_pb2.HeartbeatAck(sequence=sequence, slack_ms=int(self.slack_s * 1000))
+                ack.leader_contact = self._contact
+                if self._full is None:
+                    ack.assignments_digest = self._assignments.take_digest()
                 revocations = self._revocations()
                 if revocations and revocations is not self._sent_revocations:
                     ack.revoked.update(revocations.generations)

@@ -14,8 +14,9 @@ about silent nodes.
 * A replica that did not run for a while (paused, swapped) could not receive heartbeats. It counts no node as silent for
   that time.
 * A replica that is late, for that reason or because it is overloaded, closes no silent session, and tells the leader.
-* A replica that cannot reach a leader closes its sessions, so that the agents connect to another replica. Otherwise the
-  leader would count the nodes as silent. A late replica waits longer before it does so.
+* A replica without a leader keeps its sessions. If it is cut off from replicas that may have a leader (``reporter``),
+  it tells its agents so, or ends the sessions of agents that would not understand that. Otherwise the leader would
+  count the nodes as silent.
 """
 
 from __future__ import annotations
@@ -38,12 +39,15 @@ from controlplane.api.nodes.node_registration import NodeRegistration
 from controlplane.api.nodes.node_session import NodeSession, Send
 from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.api.nodes.podcidr import PodCIDRs
+from controlplane.api.nodes.reporter import SESSIONS_CHANNEL, SessionReporter
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.api.replica_group import ReplicaGroup
-from controlplane.base.clock import Clock, run_until_first, until_tick_s, wait_event
+from controlplane.base.cancellation import TaskGroup
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.base.identity import Identity
+from controlplane.base.patience import Stopwatch
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
 from controlplane.kube.calls import ResourceCalls
@@ -55,12 +59,10 @@ from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, node_pb2_grpc
 from controlplane.store.kv import KVStore
 from controlplane.transport.tls import caller_of
 
-__all__ = ["PROTOCOL_VERSION", "SESSIONS_CHANNEL", "PodCache", "SessionConfig", "Sessions"]
+__all__ = ["PROTOCOL_VERSION", "PodCache", "SessionConfig", "Sessions"]
 
 log = logging.getLogger("quarterdeck.sessions")
 
-#: Channel for the session reports between replicas.
-SESSIONS_CHANNEL: Final = "sessions"
 #: The version of the session protocol of this replica. An agent may have a lower version, but not a higher one.
 PROTOCOL_VERSION: Final = 1
 #: Pause before a broken watch of the nodes is opened again.
@@ -69,10 +71,7 @@ _WATCH_RETRY_S: Final = 0.2
 _IDENTIFY_S: Final = 1.0
 #: If a wait ends this much too late, the process did not run in the meantime.
 _LATE_S: Final = 0.5
-#: For this long, a replica blames its own lateness for reports that do not reach the leader.
-_LATE_ISOLATION_S: Final = 10.0
-#: A report costs both replicas about a fiftieth of this time for each session.
-_GAP_S_PER_SESSION: Final = 0.0004
+_CUT_OFF: Final = "this replica cannot reach a leader: try another"
 
 
 class PodCache(Protocol):
@@ -97,8 +96,9 @@ class SessionConfig:
         report_interval_ms: the longest time between two reports to the leader.
         report_gap_ms: the shortest time between two reports. It limits the cost when many agents reconnect at once,
             and grows with the number of sessions.
-        isolation_ms: if no report was delivered for this long, agents are sent to other replicas. It must be longer
-            than an election, and shorter than the time after which the leader gives up on a silent replica.
+        isolation_ms: if no report was delivered for this long, agents are told so. It must be longer than an election,
+            and shorter than the time after which the leader gives up on a silent replica.
+        leader_needs_majority: False if a replica can lead without the others, as on an external etcd.
         idle_max_ms: a session that is silent for this long is closed: its connection is broken, but TCP has not
             detected it.
         departure_ms: how long an agent's goodbye is repeated in reports to the leader.
@@ -116,6 +116,7 @@ class SessionConfig:
     departure_ms: int = 10_000
     release_ms: int = 2_000
     adapts_heartbeats: bool = True
+    leader_needs_majority: bool = True
 
 
 class Sessions(node_pb2_grpc.NodesServicer):
@@ -153,7 +154,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._registration = NodeRegistration(api, PodCIDRs(kv, config.cluster_cidr), clock)
         self.lineage = LineageGuard(api, kv, clock)
         self._statuses = PodStatusWriter(api, flow or FlowControl(clock, rand), clock, self._reporting)
-        self._reporter = _Reporter(group, self._report, config, clock)
+        self._reporter = SessionReporter(
+            group, config, clock, slack_s=self._granted_slack_s, on_change=self._contact_changed
+        )
         self._boot_id = rand.token(8).hex()
         self._sequence = 0
         self._sessions: dict[str, NodeSession] = {}
@@ -210,6 +213,8 @@ class Sessions(node_pb2_grpc.NodesServicer):
             return
         hello = first.hello
         check_node_session(caller, hello.node_name)
+        if self._reporter.is_isolated:
+            raise StatusError(Code.UNAVAILABLE, _CUT_OFF)
         if why := why_agent_is_too_old(hello.node_name, hello.node):
             raise StatusError(Code.FAILED_PRECONDITION, why)
         await self.lineage.admit(hello.node_name, hello.lineage)
@@ -316,6 +321,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         if former is not None:
             former.close(StatusError(Code.ABORTED, f"node {session.node_name!r} opened a newer session"))
         self._sessions[session.node_name] = session
+        session.tell_contact(self._reporter.contact)
         self._departures.pop(session.node_name, None)
         self._released.pop(session.node_name, None)
         metrics.OPEN.set(len(self._sessions))
@@ -330,7 +336,8 @@ class Sessions(node_pb2_grpc.NodesServicer):
         del self._sessions[session.node_name]
         metrics.OPEN.set(len(self._sessions))
         now_s = self._clock.monotonic()
-        if session.sent_away:
+        # An agent that gives up before its welcome has, or seeks, a session elsewhere.
+        if session.sent_away or not session.is_welcomed:
             self._released[session.node_name] = (now_s + self._config.release_ms / 1000 + session.slack_s, session)
         elif session.goodbye is not None:
             self._note_departure(session.node_name, session.boot_id, drained=session.goodbye.drained)
@@ -363,7 +370,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         """Report to the leader, and keep the Node objects of all sessions registered, until cancelled. This pauses from
         :meth:`close` until :meth:`reopen`."""
         while True:
-            await run_until_first(self._report_on(), self._watch_nodes())
+            await run_until_first(self._report_on(), self._reporter.watch(), self._watch_nodes())
             await self._reopened.wait()
 
     async def _watch_nodes(self) -> None:
@@ -393,32 +400,47 @@ class Sessions(node_pb2_grpc.NodesServicer):
 
     async def _report_on(self) -> None:
         told = set(self._endpoints())
-        while not self._closing:
-            stalled = await self._reporter.wait(len(self._sessions))
-            if self._config.adapts_heartbeats:
-                self.table.own_slack_s = heartbeat_interval_s(self._nodes()) - NODE_HEARTBEAT_S
-            # Agents are told about new replicas, but not about removed ones: each new welcome makes the agents report
-            # all their pods again.
-            if not told.issuperset(endpoints := self._endpoints()):
-                told.update(endpoints)
-                for session in self._sessions.values():
-                    session.replicas_changed(endpoints)
-            now_s = self._clock.monotonic()
-            if stalled:
-                metrics.STALLS.inc()
-                log.warning("event=stalled sessions=%d: not counting the silence of any node", len(self._sessions))
-                for session in self._sessions.values():
-                    session.last_heard_s = now_s
-                self.table.arm(now_s)
-            self._is_late = stalled or self._unread_s() > _LATE_S
-            if not self._is_late:
-                self._close_idle(now_s)
-            if self._closing:
-                return
-            if not await self._reporter.deliver(is_late=self._is_late, slack_s=self._granted_slack_s()):
-                self._close_all("this replica cannot reach a leader: try another")
-            for session in () if self._reporter.allows_slack else self._sessions.values():
-                session.withdraw_slack()
+        step_s = self._config.report_interval_ms / 1000 + _LATE_S
+        async with TaskGroup() as deliveries:
+            while not self._closing:
+                stopwatch = Stopwatch(self._clock.monotonic(), step_s=step_s)
+                await self._reporter.wait(len(self._sessions))
+                if self._config.adapts_heartbeats:
+                    self.table.own_slack_s = heartbeat_interval_s(self._nodes()) - NODE_HEARTBEAT_S
+                # Agents are told about new replicas, but not about removed ones: each new welcome makes the agents of
+                # 0.9.0 report all their pods again.
+                if not told.issuperset(endpoints := self._endpoints()):
+                    told.update(endpoints)
+                    for session in self._sessions.values():
+                        session.replicas_changed(endpoints)
+                self._judge_silence(has_stalled=stopwatch.read(self._clock.monotonic()) >= step_s)
+                for session in () if self._reporter.allows_slack else self._sessions.values():
+                    session.withdraw_slack()
+                if not self._closing:
+                    deliveries.create_task(self._reporter.deliver(self._report))
+
+    def _judge_silence(self, *, has_stalled: bool) -> None:
+        """Close the sessions that have been silent for very long, unless this replica is late itself."""
+        now_s = self._clock.monotonic()
+        if has_stalled:
+            metrics.STALLS.inc()
+            log.warning("event=stalled sessions=%d: not counting the silence of any node", len(self._sessions))
+            for session in self._sessions.values():
+                session.last_heard_s = now_s
+        unread_s = self._unread_s()
+        self._reporter.note_delay(unread_s)
+        self._is_late = has_stalled or unread_s > _LATE_S
+        for session in () if self._is_late else self._sessions.values():
+            if session.is_welcomed and now_s - session.last_heard_s > self._config.idle_max_ms / 1000 + session.slack_s:
+                session.close(
+                    StatusError(Code.DEADLINE_EXCEEDED, f"no message for {self._config.idle_max_ms} ms: connect again")
+                )
+
+    def _contact_changed(self) -> None:
+        for session in self._sessions.values():
+            session.tell_contact(self._reporter.contact)
+            if self._reporter.is_isolated and not (session.chooses_replica and session.is_welcomed):
+                _send_away(session, _CUT_OFF)
 
     def _granted_slack_s(self) -> float:
         return self.table.own_slack_s if self._reporter.allows_slack else 0.0
@@ -428,24 +450,17 @@ class Sessions(node_pb2_grpc.NodesServicer):
         sent, so the leader grants these agents the same time as those of a dead replica."""
         self._closing = True
         self._reopened.clear()
-        self._close_all("this replica is shutting down: try another replica")
+        for session in self._sessions.values():
+            _send_away(session, "this replica is shutting down: try another replica")
 
     def reopen(self) -> None:
         """Accept sessions again, because this replica does not stop after all."""
         self._closing = False
         self._reopened.set()
 
-    def _close_all(self, why: str) -> None:
-        for session in list(self._sessions.values()):
-            session.sent_away = True
-            session.close(StatusError(Code.UNAVAILABLE, why))
-
-    def _close_idle(self, now_s: float) -> None:
-        for session in list(self._sessions.values()):
-            if now_s - session.last_heard_s > self._config.idle_max_ms / 1000 + session.slack_s:
-                session.close(
-                    StatusError(Code.DEADLINE_EXCEEDED, f"no message for {self._config.idle_max_ms} ms: connect again")
-                )
+    def _idle_s(self, session: NodeSession, now_s: float) -> float:
+        waits_for_welcome = not session.is_welcomed and session.node_name in self._sessions
+        return 0.0 if waits_for_welcome else now_s - session.last_heard_s
 
     def _report(self) -> sessions_pb2.SessionReport:
         now_s = self._clock.monotonic()
@@ -460,7 +475,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
                 sessions_pb2.OpenSession(
                     node_name=session.node_name,
                     boot_id=session.boot_id,
-                    idle_ms=int((now_s - session.last_heard_s) * 1000),
+                    idle_ms=int(self._idle_s(session, now_s) * 1000),
                     not_ready=session.not_ready,
                     expects_view=session.expects_view,
                 )
@@ -489,70 +504,6 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._reporter.at_once()
 
 
-class _Reporter:
-    """Decides when to report to the leader, sends the reports, and tracks whether they arrive."""
-
-    def __init__(
-        self, group: ReplicaGroup, report: Callable[[], sessions_pb2.SessionReport], config: SessionConfig, clock: Clock
-    ) -> None:
-        self._group = group
-        self._report = report
-        self._clock = clock
-        self._interval_s = config.report_interval_ms / 1000
-        self._gap_s = config.report_gap_ms / 1000
-        self._isolation_s = config.isolation_ms / 1000
-        self._due = asyncio.Event()
-        #: When the last report was delivered, and when this replica was last late.
-        self._delivered_s = self._late_s = clock.monotonic()
-        self._stalled = False
-        #: Whether the last leader that answered lets agents extend their intervals.
-        self.allows_slack = False
-
-    def at_once(self) -> None:
-        """Send the next report without waiting for the interval."""
-        self._due.set()
-
-    async def wait(self, sessions: int) -> bool:
-        """Wait until the next report is due. Returns True if this process did not run for much longer than that."""
-        started_s = self._clock.monotonic()
-        due_s = started_s + min(self._interval_s, until_tick_s(self._clock, self._interval_s))
-        await self._clock.sleep(max(self._gap_s, min(self._interval_s, sessions * _GAP_S_PER_SESSION)))
-        await wait_event(self._due, self._clock, due_s - self._clock.monotonic())
-        self._due.clear()
-        now_s = self._clock.monotonic()
-        stalled = self._stalled or now_s - started_s > self._interval_s + _LATE_S
-        self._stalled = False
-        if stalled:  # a pause of the process never counts
-            self._delivered_s = min(now_s, self._delivered_s + now_s - started_s)
-        return stalled
-
-    async def deliver(self, *, is_late: bool, slack_s: float) -> bool:
-        """Send one report. Returns False if no report was delivered for so long that this replica must be considered
-        isolated. That time is longer while the replica is late, because its lateness may be the cause."""
-        leader = self._group.status().leader
-        result = "no_leader"
-        started_s = self._clock.monotonic()
-        if leader is not None:
-            payload = self._report().SerializeToString()
-            try:
-                answer = await self._group.call(
-                    leader, SESSIONS_CHANNEL, payload, timeout_ms=int((self._interval_s + slack_s / 4) * 1000)
-                )
-                ack = sessions_pb2.SessionReportAck.FromString(answer)
-                result, self.allows_slack = "delivered" if ack.leading else "not_leading", ack.allows_slack
-            except StatusError as error:
-                result = "failed"
-                log.debug("event=report_failed leader=%s reason=%s", leader, error)
-        metrics.REPORTS.labels(result).inc()
-        now_s = self._clock.monotonic()
-        self._stalled = now_s - started_s > self._interval_s + slack_s / 4 + _LATE_S
-        if result == "delivered":
-            self._delivered_s = now_s
-            return True
-        if self._stalled:
-            self._delivered_s += now_s - started_s
-        if is_late or self._stalled:
-            self._late_s = now_s
-        self._due.set()  # try again after the gap
-        extension_s = _LATE_ISOLATION_S if now_s - self._late_s <= self._isolation_s else 0.0
-        return now_s - self._delivered_s <= self._isolation_s + slack_s + extension_s
+def _send_away(session: NodeSession, why: str) -> None:
+    session.sent_away = True
+    session.close(StatusError(Code.UNAVAILABLE, why))

@@ -39,6 +39,8 @@ class Agent:
         self.not_ready = ""
         self.adapts_heartbeats = False
         self.lineage = ""
+        self.chooses_replica = False
+        self.assignments_digest = b""
 
     async def _requests(self) -> AsyncIterator[node_pb2.AgentMessage]:
         while (message := await self._to_send.get()) is not None:
@@ -66,6 +68,8 @@ class Agent:
         )
         hello.adapts_heartbeats = self.adapts_heartbeats
         hello.lineage = self.lineage
+        hello.chooses_replica = self.chooses_replica
+        hello.assignments_digest = self.assignments_digest
         await self.send(node_pb2.AgentMessage(hello=hello))
 
     async def heartbeat(self, *pressures: str) -> None:
@@ -174,6 +178,11 @@ class Rig:
                 await agent.heartbeat()
             self.clock.advance(step_s)
             await settle()
+
+    def cut_off(self, replica: int) -> None:
+        """Let the calls of a replica reach no other one."""
+        for number, other in enumerate(self.replicas):
+            other.raft.reachable = number == replica
 
     async def kill(self, replica: int) -> None:
         """Kill the replica's process: it sends no reports and no answers, and its agents see a closed connection."""

@@ -75,17 +75,20 @@ async def test_only_a_client_with_many_failing_requests_slows_its_retries_down(
 
 
 @pytest.mark.parametrize(
-    ("last_answer_s", "rounds", "timeout_s"), [(0.01, 0, 1), (0.5, 0, 1.5), (9, 0, 4), (0.01, 1, 2), (9, 3, 8)]
+    ("last_answer_s", "rounds", "timeout_s"), [(0.01, 0, 1), (0.9, 0, 1), (1.5, 0, 6), (0.01, 1, 2), (9, 0, 8), (9, 4, 16)]
 )
 def test_the_timeout_of_an_attempt_grows_with_slow_answers_and_with_rounds(last_answer_s, rounds, timeout_s) -> None:
     """Regression: when a slow disk made every write take just over a second, no write of a client succeeded."""
-    timeout = AttemptTimeout(1.0)
+    timeout = AttemptTimeout(1.0, ManualClock())
     timeout.answered(last_answer_s)
     assert timeout.seconds(rounds) == timeout_s
 
 
-def test_one_quick_answer_restores_the_configured_timeout() -> None:
-    timeout = AttemptTimeout(1.0)
-    timeout.answered(0.9)
+def test_a_stretched_timeout_outlasts_a_quick_answer_and_then_shrinks() -> None:
+    clock = ManualClock()
+    timeout = AttemptTimeout(1.0, clock)
+    timeout.answered(2.0)
     timeout.answered(0.001)
+    assert timeout.seconds(0) == 8.0
+    clock.advance(30)
     assert timeout.seconds(0) == 1.0

@@ -75,6 +75,6 @@ class SlowRuntime:
 async def test_an_agent_that_is_stopped_while_it_starts_knows_its_pods_first_and_can_end_them() -> None:
     stop, clock = asyncio.Event(), VirtualClock()
     stop.set()
-    session = AgentSession([], cast(Any, None), clock=clock, rand=SystemRand())
+    session = AgentSession(["r1:1"], cast(Any, None), clock=clock, rand=SystemRand())
     async with standing_by(cast(Any, SlowRuntime()), session, stop, clock) as has_started:
         assert has_started

@@ -8,6 +8,7 @@ from controlplane.pb.k8s import core_v1_pb2 as _core_v1_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -244,6 +245,8 @@ class Hello(_message.Message):
     NETWORK_PROBLEM_FIELD_NUMBER: _builtins.int
     ADAPTS_HEARTBEATS_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
+    CHOOSES_REPLICA_FIELD_NUMBER: _builtins.int
+    ASSIGNMENTS_DIGEST_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     boot_id: _builtins.str
     """16 random hex digits, new at each start of the agent."""
@@ -261,6 +264,12 @@ class Hello(_message.Message):
     lineage: _builtins.str
     """As in the last Welcome, if the node has pods or volumes. A cluster of another lineage refuses the session with
     FAILED_PRECONDITION, so that the agent keeps them. Empty: the agent obeys any cluster.
+    """
+    chooses_replica: _builtins.bool
+    """Whether the agent follows `leader_contact` in HeartbeatAck. Then a replica that is cut off keeps the session."""
+    assignments_digest: _builtins.bytes
+    """As in the last HeartbeatAck that had one, unless Assignments have arrived since. If it still describes the node's
+    pods, the replica does not list them again.
     """
     @_builtins.property
     def node(self) -> _core_v1_pb2.Node:
@@ -285,10 +294,12 @@ class Hello(_message.Message):
         network_problem: _builtins.str = ...,
         adapts_heartbeats: _builtins.bool = ...,
         lineage: _builtins.str = ...,
+        chooses_replica: _builtins.bool = ...,
+        assignments_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapts_heartbeats", b"adapts_heartbeats", "boot_id", b"boot_id", "lineage", b"lineage", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapts_heartbeats", b"adapts_heartbeats", "assignments_digest", b"assignments_digest", "boot_id", b"boot_id", "chooses_replica", b"chooses_replica", "lineage", b"lineage", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -513,7 +524,9 @@ class Assignments(_message.Message):
     REMOVED_UIDS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     full: _builtins.bool
-    """True in the first message after Welcome, which lists all pods. Later messages list only changes."""
+    """True in the first message after Welcome, which lists all pods. Send the statuses again that differ from this list.
+    Later messages list only changes, and so does the first one if `assignments_digest` in Hello is still valid.
+    """
     @_builtins.property
     def upserts(self) -> _containers.RepeatedCompositeFieldContainer[_core_v1_pb2.Pod]:
         """New and changed pods."""
@@ -561,9 +574,30 @@ Global___StatusAck: _TypeAlias = StatusAck  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
-    """Confirms the Heartbeat with the same sequence."""
+    """Confirms the Heartbeat with the same sequence. With the sequence 0, it only announces a change."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _LeaderContact:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _LeaderContactEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[HeartbeatAck._LeaderContact.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        REACHES_LEADER: HeartbeatAck._LeaderContact.ValueType  # 0
+        NO_LEADER: HeartbeatAck._LeaderContact.ValueType  # 1
+        """The cluster has no leader. Stay, because no other replica can do better."""
+        CUT_OFF: HeartbeatAck._LeaderContact.ValueType  # 2
+        """Other replicas may have a leader. Say hello to them, and close this session after a Welcome."""
+
+    class LeaderContact(_LeaderContact, metaclass=_LeaderContactEnumTypeWrapper):
+        """Whether the leader hears of this session."""
+
+    REACHES_LEADER: HeartbeatAck.LeaderContact.ValueType  # 0
+    NO_LEADER: HeartbeatAck.LeaderContact.ValueType  # 1
+    """The cluster has no leader. Stay, because no other replica can do better."""
+    CUT_OFF: HeartbeatAck.LeaderContact.ValueType  # 2
+    """Other replicas may have a leader. Say hello to them, and close this session after a Welcome."""
 
     @_typing.final
     class RevokedEntry(_message.Message):
@@ -588,9 +622,14 @@ class HeartbeatAck(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
     SLACK_MS_FIELD_NUMBER: _builtins.int
+    LEADER_CONTACT_FIELD_NUMBER: _builtins.int
+    ASSIGNMENTS_DIGEST_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     slack_ms: _builtins.int
     """The time by which the agent extends the interval of its heartbeats, because the cluster is large."""
+    leader_contact: Global___HeartbeatAck.LeaderContact.ValueType
+    assignments_digest: _builtins.bytes
+    """Names the versions of the pods that the agent knows now. Sent after each change, for the next Hello."""
     @_builtins.property
     def revoked(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The lowest valid generation of certificates, by common name. Sent first, and then after each change."""
@@ -601,10 +640,12 @@ class HeartbeatAck(_message.Message):
         sequence: _builtins.int = ...,
         revoked: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         slack_ms: _builtins.int = ...,
+        leader_contact: Global___HeartbeatAck.LeaderContact.ValueType = ...,
+        assignments_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked", b"revoked", "sequence", b"sequence", "slack_ms", b"slack_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments_digest", b"assignments_digest", "leader_contact", b"leader_contact", "revoked", b"revoked", "sequence", b"sequence", "slack_ms", b"slack_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,7 +52,8 @@ class NodesServicer:
 
     def Session(self, request_iterator, context):
         """Registers a node. Then the agent sends heartbeats and the status of its pods, and receives the pods that it must
-        run.
+        run. The session outlives the lack of a leader. A replica that is cut off from the other replicas refuses new
+        sessions with UNAVAILABLE, and ends those of agents that do not set `chooses_replica`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

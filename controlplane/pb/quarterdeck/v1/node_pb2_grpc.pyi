@@ -39,7 +39,8 @@ class NodesStub:
     def __new__(cls, channel: _aio.Channel) -> NodesAsyncStub: ...
     Session: _grpc.StreamStreamMultiCallable[_node_pb2.AgentMessage, _node_pb2.ReplicaMessage]
     """Registers a node. Then the agent sends heartbeats and the status of its pods, and receives the pods that it must
-    run.
+    run. The session outlives the lack of a leader. A replica that is cut off from the other replicas refuses new
+    sessions with UNAVAILABLE, and ends those of agents that do not set `chooses_replica`.
     """
 
 @_typing.type_check_only
@@ -51,7 +52,8 @@ class NodesAsyncStub(NodesStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Session: _aio.StreamStreamMultiCallable[_node_pb2.AgentMessage, _node_pb2.ReplicaMessage]  # type: ignore[assignment]
     """Registers a node. Then the agent sends heartbeats and the status of its pods, and receives the pods that it must
-    run.
+    run. The session outlives the lack of a leader. A replica that is cut off from the other replicas refuses new
+    sessions with UNAVAILABLE, and ends those of agents that do not set `chooses_replica`.
     """
 
 class NodesServicer(metaclass=_abc_1.ABCMeta):
@@ -66,7 +68,8 @@ class NodesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.ReplicaMessage], _abc.AsyncIterator[_node_pb2.ReplicaMessage]]:
         """Registers a node. Then the agent sends heartbeats and the status of its pods, and receives the pods that it must
-        run.
+        run. The session outlives the lack of a leader. A replica that is cut off from the other replicas refuses new
+        sessions with UNAVAILABLE, and ends those of agents that do not set `chooses_replica`.
         """
 
 def add_NodesServicer_to_server(servicer: NodesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

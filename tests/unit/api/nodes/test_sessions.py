@@ -540,7 +540,7 @@ async def test_sessions_that_a_replica_closed_itself_are_not_reported_as_broken(
     agent = trio.agent("n1", replica=2)
     await agent.hello()
     await trio.pass_time(0.5, 0.1, agent)
-    trio.replicas[0].raft.reachable = False
+    trio.cut_off(2)
     while not agent.task.done():
         await trio.pass_time(0.1, 0.1, agent)
     trio.replicas[0].raft.reachable = True
@@ -553,7 +553,7 @@ async def test_a_replica_cut_off_from_the_leader_closes_its_sessions(trio: Rig) 
     agent = trio.agent("n1", replica=2)
     await agent.hello()
     await trio.pass_time(0.5, 0.1, agent)
-    trio.replicas[0].raft.reachable = False
+    trio.cut_off(2)
     await trio.pass_time(2.0, 0.1, agent)
     error = await agent.error()
     assert error.code is Code.UNAVAILABLE
@@ -603,7 +603,7 @@ async def test_a_replica_with_unread_messages_closes_no_session_and_tells_the_le
     trio.replicas[1].unread_s = 2.0
     await trio.pass_time(12.0)
     assert trio.clock.monotonic() - trio.table.contact("n1").source_late_s < 1
-    trio.replicas[0].raft.reachable = False
+    trio.cut_off(1)
     await trio.pass_time(3.0)
     assert not agent.task.done()
     await trio.pass_time(10.0)
