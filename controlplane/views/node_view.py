@@ -1,6 +1,7 @@
 """The view of the cluster on one node. All informers of the node read it, so they cause no further watch.
 
-The view stays as it is while no replica answers. Its objects have versions of their own, which always increase.
+The view stays as it is while no replica answers. Its objects have versions of their own, which always increase. The
+node leaves a stale replica only when another one is ready, so the lack of a leader ends no stream.
 
 Replicas of 0.8.0 serve no views, and a replica without a quorum serves only lists. The node then runs a publisher
 itself, on ordinary watches, until a replica serves its view.
@@ -17,6 +18,7 @@ from itertools import count
 from typing import Any, Final
 
 import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import TaskGroup
@@ -48,6 +50,8 @@ log = logging.getLogger("quarterdeck.views")
 _HELD_MAX: Final = 1_000
 #: The node's session reports these failures too.
 _EXPECTED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.FAILED_PRECONDITION)
+#: The health service shows the readiness of a replica under this name.
+_READINESS: Final = "quarterdeck.v1.Resources"
 
 _Matches = Callable[[Any], bool]
 
@@ -84,6 +88,8 @@ class NodeView:
         self._watches: dict[str, dict[asyncio.Queue[WatchEvent[Any]], _Matches]] = {one: {} for one in self._objects}
         #: Whether the replica has answered the latest request.
         self._has_answer = False
+        #: Set while that replica says that it may lack acknowledged writes.
+        self._is_stale = asyncio.Event()
         #: Starts the node's own publisher.
         self._needs_publisher = asyncio.Event()
         #: Stops it, because a replica serves the view.
@@ -180,6 +186,10 @@ class NodeView:
                 parts += (TopicUpdate(name=name, is_dropped=True) for name in unnamed)
             self.revisions = dict(message.revisions)  # listeners pass them on
             self._apply(parts)
+            if message.is_stale:
+                self._is_stale.set()
+            else:
+                self._is_stale.clear()
             parts, is_first, self._trusts_versions = [], False, True
             self.delay_s, self._heartbeat_s = message.delay_ms / 1000, message.heartbeat_ms / 1000
             ping_ms = round(1000 * ping_interval_s(self._heartbeat_s))
@@ -227,7 +237,7 @@ class NodeView:
             endpoint, pause_s, self._has_answer = pool.current, 0.0, False
             call = ViewsStub(pool.channel(endpoint)).Follow(self._request())
             try:
-                await self._receive(call, pool)
+                await run_until_first(self._receive(call, pool), self._leave_if_stale(pool, endpoint))
             except TopicMismatchError as error:
                 log.info("event=view_read_again reason=%r", str(error))
                 self._trusts_versions = False
@@ -241,6 +251,7 @@ class NodeView:
                 log.log(level, "event=view_interrupted endpoint=%s reason=%r", endpoint, error.details())
             finally:
                 call.cancel()
+                self._is_stale.clear()
             if self._has_answer:
                 failures, has_old_replica = 0, False
                 backoff.reset()
@@ -248,14 +259,47 @@ class NodeView:
                 self._needs_publisher.set()
             await self._clock.sleep(max(pause_s, backoff.next_s()))
 
+    async def _leave_if_stale(self, pool: EndpointPool, endpoint: str) -> None:
+        """Return when the replica at ``endpoint`` is stale and another one is ready."""
+        while True:
+            await self._is_stale.wait()
+            others = [one for one in pool.endpoints if one != endpoint]
+            if not others:
+                await self._clock.sleep(self._probe_pause_s())
+                continue
+            await run_until_first(*(self._ask_while_stale(pool, one) for one in others))
+            if self._is_stale.is_set():
+                log.info("event=view_leaves_stale_replica endpoint=%s", endpoint)
+                pool.failed(endpoint)
+                return
+
+    async def _ask_while_stale(self, pool: EndpointPool, other: str) -> None:
+        """Return when ``other`` is ready, or the view is no longer stale. A slow answer is awaited and not repeated."""
+        while True:
+            await self._clock.sleep(self._probe_pause_s())
+            if not self._is_stale.is_set():
+                return
+            health: Any = health_pb2_grpc.HealthStub(pool.channel(other))
+            try:
+                answer = await health.Check(health_pb2.HealthCheckRequest(service=_READINESS))
+            except grpc.aio.AioRpcError as error:
+                log.debug("event=readiness_unknown endpoint=%s reason=%r", other, error.details())
+                continue
+            if answer.status == health_pb2.HealthCheckResponse.SERVING:
+                return
+
+    def _probe_pause_s(self) -> float:
+        return ping_interval_s(self._heartbeat_s) * (0.5 + self._rand.random() / 2)
+
     def _request(self) -> ViewRequest:
         largest = sorted(self.topics.values(), key=lambda one: -len(one.entries))[:_HELD_MAX]
         held = {topic.name: topic.held() for topic in largest}
         for one in () if self._trusts_versions else held.values():
             one.version = 0
         return ViewRequest(
-            node_name=self._name, resources=self.resources, held=held, revisions=self.revisions, lineage=self.lineage()
-        )
+            node_name=self._name, resources=self.resources, held=held, revisions=self.revisions, lineage=self.lineage(),
+            outlasts_staleness=True,
+        )  # fmt: skip
 
     # -- the node's own publisher --------------------------------------------------------------------------------------
 

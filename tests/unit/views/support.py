@@ -10,12 +10,14 @@ from typing import Any
 from controlplane.api import service
 from controlplane.api.nodes.lineage import LineageGuard
 from controlplane.base.clock import SystemClock, run_until_first
+from controlplane.base.open_streams import OpenStreams
 from controlplane.base.rand import SeededRand
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.server.stream_guard import StreamGuard
 from controlplane.server.view_service import ViewService
 from controlplane.transport import server as grpc_server
 from controlplane.views.contents import KINDS
@@ -40,16 +42,24 @@ class ViewReplica:
         for kind in (*KINDS.values(), Pod):
             informers.of(kind)
         guard = LineageGuard(self._cluster.api, self._cluster.kv, clock)
-        views, self._server = (
-            ViewService(informers, self._cluster.api, self._cluster.kv, guard, clock, adapts_pings=True),
-            grpc_server.new_server(),
+        self.views = views = ViewService(
+            informers, self._cluster.api, self._cluster.kv, guard, clock, adapts_pings=True
         )
+        self._streams = OpenStreams()
+        self._server = grpc_server.new_server(interceptors=[StreamGuard(self._streams)])
+        self._health = grpc_server.HealthService(self._server, ["quarterdeck.v1.Resources"])
+        await self._health.set_serving(True)
         service.add_services(self._server, self._cluster.api)
         if self.serves_views:
             views.add_to(self._server)
         self.endpoint = f"127.0.0.1:{grpc_server.listen(self._server, self.endpoint)}"
         self._task = asyncio.create_task(run_until_first(informers.run(), views.run()))
         await self._server.start()
+
+    async def set_stale(self, why: str) -> None:
+        await self._health.set_serving(True, is_ready=not why)
+        self.views.set_stale(is_stale=bool(why))
+        await self._streams.set_stale(why)
 
     async def stop(self) -> None:
         if (task := self._task) is not None:

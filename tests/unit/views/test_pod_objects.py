@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
+from controlplane.base.pki import Authority
 from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
 from controlplane.kube.kinds import info_named
@@ -19,11 +20,11 @@ from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Pod, Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest, Object
 from controlplane.views import pod_objects
-from controlplane.views.contents import CARRIED, POD_OBJECTS
+from controlplane.views.contents import CARRIED, POD_OBJECTS, TRUST_BUNDLES
 from controlplane.views.node_view import NodeView
 from controlplane.views.topics import Subscription
 from node.kubelet.pod_objects import PodObjects
-from node.storage.pod_sources import NotNowError, PodSources, secret_in
+from node.storage.pod_sources import NotNowError, PodSources, TrustBundle, secret_in
 from tests.unit.api.support import Cluster, config_map, pod
 from tests.unit.views.support import ViewRig, view_rig
 from tests.waiting import eventually, settle
@@ -90,6 +91,7 @@ class Agent:
         return await self._client.get_for_pod(*names, **options)
 
     async def _refresh(self, _uid: str, sources: PodSources) -> None:
+        self.sources = sources
         with suppress(NotNowError):
             await self.read(sources)
         self.refreshes += 1
@@ -142,7 +144,7 @@ async def test_views_have_exactly_the_objects_of_their_pods_after_random_changes
             await eventually(lambda: values_in(view) == wanted, timeout_s=8)  # noqa: B023
 
 
-async def test_a_node_gets_no_secret_through_a_mirror_pod() -> None:
+def test_a_node_gets_no_secret_through_a_mirror_pod() -> None:
     """The API refuses such a pod, so this one stands for a pod of an earlier release."""
     mirror = user_of("key", way=3)
     assert pod_objects._needs_of("node", mirror)
@@ -169,6 +171,18 @@ async def test_a_running_pod_gets_changes_without_a_request(rig: ViewRig) -> Non
     requests = agent.requests
     await agent.rest()
     assert agent.requests == requests
+
+
+async def test_a_pod_gets_changed_trust_bundles_from_the_view(rig: ViewRig) -> None:
+    agent, pem = Agent(rig, user := user_of("settings")), Authority.create("a", now_ms=0).pair.certificate.decode()
+    for name, signer in (("a.example:x:one", "a.example/x"), ("other", "")):
+        bundle = {"metadata": {"name": name}, "spec": {"signerName": signer, "trustBundle": pem}}
+        await rig.client.apply({"apiVersion": "certificates.k8s.io/v1", "kind": "ClusterTrustBundle", **bundle})
+    await eventually(lambda: agent.view.synced.is_set() and len(agent.view.topics[TRUST_BUNDLES].entries) == 2)
+    await agent.rest()
+    assert await agent.sources.trust_bundles(user, signer="a.example/x") == [TrustBundle({}, pem, "a.example/x")]
+    assert await agent.sources.trust_bundles(user, name="other") == [TrustBundle({}, pem)]
+    assert (await agent.sources.trust_bundles(user, name="absent"), agent.requests) == ([], 0)
 
 
 async def test_a_change_wakes_its_pod_without_waiting_for_the_next_round(
