@@ -18,6 +18,7 @@ from typing import Final
 from controlplane.api.access.node_access import names_in, why_not_for_pod
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.cooperative import CooperativeLoop
+from controlplane.base.limits import MIB
 from controlplane.client.informer import Informer, version_of
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError
@@ -36,10 +37,10 @@ log = logging.getLogger("quarterdeck.views")
 
 _BY_NODE: Final = "unfinished on node"
 #: After a change of an object, the replica combines further ones for a time that grows with the work of sending it.
-PAUSE_S_MIN: Final = 0.25
-PAUSE_S_MAX: Final = 60.0
+_PAUSE_S_MIN: Final = 0.25
+_PAUSE_S_MAX: Final = 60.0
 _PAUSE_S_PER_NODE: Final = 0.002
-_BYTES_PER_S: Final = 20_000_000
+_BYTES_PER_S: Final = 20 * MIB
 
 
 @dataclass(eq=False, slots=True)
@@ -171,7 +172,7 @@ class PodObjectIndex:
     async def _read(self, name: ObjectName) -> None:
         """Publish the current state of an object. If it cannot be read, its topic stays as it is."""
         self._changed.discard(name)
-        known, pause_s = self._objects[name], PAUSE_S_MIN
+        known, pause_s = self._objects[name], _PAUSE_S_MIN
         try:
             found = await self._api.get(GetRequest(**name._asdict(), serializable=True))
         except NotFoundError:
@@ -188,7 +189,7 @@ class PodObjectIndex:
             known.topic.put("", data, version_of(obj))
             pause_s = max(pause_s, len(known.topic.subscriptions) * (_PAUSE_S_PER_NODE + len(data) / _BYTES_PER_S))
         known.topic.publish()
-        known.next_read_s = self._clock.monotonic() + min(pause_s, PAUSE_S_MAX)
+        known.next_read_s = self._clock.monotonic() + min(pause_s, _PAUSE_S_MAX)
 
 
 def _needs_of(node: str, pod: Pod) -> frozenset[ObjectName]:

@@ -27,8 +27,8 @@ from controlplane.store import txn
 from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares
 from controlplane.transport.server import ServerOptions
+from controlplane.views import pod_objects, topics
 from controlplane.views import policies as view_policies
-from controlplane.views import topics
 from node.dns import dns_server
 from node.images import archive, permissions, store, unpack
 from node.ingress import connections as ingress_connections
@@ -163,6 +163,10 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
             view_policies.SELECTING_COST_MAX
         ),
         "unread changes of a node's view, before the node must ask for it again": _size(topics._UNSENT_BYTES_MAX),
+        "bytes a second in which a replica sends the changes of one ConfigMap or Secret to its nodes": _size(
+            pod_objects._BYTES_PER_S
+        ),
+        "seconds for which a replica combines these changes": int(pod_objects._PAUSE_S_MAX),
         "`exec` and `attach`": node_exec._OPEN_MAX,
         "`port-forward` connections": node_forward._CONNECTIONS_MAX,
         "waiting DNS queries": dns_server._QUERIES_MAX,

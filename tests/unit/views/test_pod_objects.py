@@ -45,7 +45,7 @@ WAYS = (
 
 @pytest.fixture
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ViewRig]:
-    monkeypatch.setattr(pod_objects, "PAUSE_S_MIN", 0.0)
+    monkeypatch.setattr(pod_objects, "_PAUSE_S_MIN", 0.0)
     monkeypatch.setattr("node.kubelet.pod_objects.refresh_interval_s", lambda _slack_s: 0.01)
     monkeypatch.setattr("node.kubelet.pod_objects._NEXT_POD_S", 0.0)
     async with view_rig() as made:
@@ -200,7 +200,7 @@ async def test_a_change_wakes_its_pod_without_waiting_for_the_next_round(
 async def test_a_view_that_lags_does_not_take_back_what_a_pod_has_read_at_its_start(
     rig: ViewRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pod_objects, "PAUSE_S_MIN", 60.0)
+    monkeypatch.setattr(pod_objects, "_PAUSE_S_MIN", 60.0)
     await write(rig, "configmaps", "settings", "old")
     agent = Agent(rig, await rig.client.create(user_of("settings")))
     await eventually(lambda: agent.contents)

@@ -40,8 +40,8 @@ async def test_a_stale_replica_ends_the_view_of_an_earlier_release_and_begins_no
         old = ViewsStub(channel).Follow(ViewRequest(node_name="old", resources=["services"]))
         await old.read()
         await rig.replicas[0].set_stale("no leader")
+        with pytest.raises(grpc.aio.AioRpcError, match="out of date"):
+            _ = [await old.read() for _ in range(2)]  # an update may precede the end
         new = ViewsStub(channel).Follow(ViewRequest(node_name="new", resources=["services"], outlasts_staleness=True))
-        for call in (old, new):
-            with pytest.raises(grpc.aio.AioRpcError, match="out of date"):
-                while True:
-                    await call.read()
+        with pytest.raises(grpc.aio.AioRpcError, match="out of date"):
+            await new.read()
