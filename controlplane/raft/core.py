@@ -60,6 +60,8 @@ _WAIT_S: Final = 0.05
 _WAITING_MAX: Final = 64
 #: This number of ordinary writes ends the pause between two entries.
 _SPACED_MAX: Final = 16
+#: An entry counts as large once no entry was finished for this time. A replica that is only behind finishes many.
+_LARGE_ENTRY_S: Final = 0.25
 #: The first Hello.revision whose peers understand pre-votes.
 _PRE_VOTE_REVISION = 1
 #: Formats of log entries, by the first Hello.revision whose peers can read them.
@@ -280,9 +282,9 @@ class Core:
         self._note_writes(1, waits=waits)
         self._proposals.add(payload, request_id, deadline, first_attempt_index or self.engine.applied_index, done)
 
-    def read(self, *, deadline: float, done: ReadDone) -> None:
+    def read(self, *, deadline: float, done: ReadDone, waits_for_large_entry: bool = True) -> None:
         """Call ``done`` once everything committed before this call is applied here."""
-        self._reads.add(deadline, done)
+        self._reads.add(deadline, done, waits_for_large_entry=waits_for_large_entry)
 
     def send(self, peer_id: int, message: raft_pb2.RaftMessage) -> None:
         """Send a message with the next step, after everything recorded until now is durable."""
@@ -658,6 +660,8 @@ class Core:
         ready.messages += self._reads.step(self.engine, None if self.engine.is_leader else self._route(), now)
 
     def _end_reads(self, ready: Ready, now: float) -> None:
+        if self.engine.applying.is_paused and now - self.applied_s > _LARGE_ENTRY_S:
+            self._reads.pass_large_entry(self.engine)
         ready.reads = self._reads.applied(0 if self._restoring else self.engine.applied_index, now, self.engine)
 
     def _promote_joining(self) -> None:

@@ -23,6 +23,7 @@ ReadDone = Callable[[int | StatusError], None]
 class _Waiter:
     deadline: float
     done: ReadDone
+    waits_for_large_entry: bool = True
     over: bool = False
 
 
@@ -88,9 +89,9 @@ class Reads:
         """Set the other members whose answers count, also in the current round."""
         self._voters = voters
 
-    def add(self, deadline: float, done: ReadDone) -> None:
+    def add(self, deadline: float, done: ReadDone, *, waits_for_large_entry: bool = True) -> None:
         """Call ``done`` once this replica has applied everything committed before now, or when ``deadline`` passes."""
-        waiter = _Waiter(deadline, done)
+        waiter = _Waiter(deadline, done, waits_for_large_entry)
         self._waiting.append(waiter)
         heapq.heappush(self._deadlines, (deadline, next(self._order), waiter))
 
@@ -137,6 +138,16 @@ class Reads:
         if self._deadlines and (self._deadlines[0][2].over or self._deadlines[0][0] <= now):
             self._expire(now, leader_known=engine.leader is not None)
         return self.take_results()
+
+    def pass_large_entry(self, engine: Engine) -> None:
+        """End the confirmed reads that need not wait for the large entry that is being applied."""
+        for index, waiters in self._indexed:
+            for waiter in waiters:
+                if not (waiter.over or waiter.waits_for_large_entry) and index <= engine.commit_index:
+                    waiter.over = True
+                    self._results.append((waiter.done, engine.applied_index))
+            waiters[:] = [waiter for waiter in waiters if not waiter.over]
+        self._indexed = [(index, waiters) for index, waiters in self._indexed if waiters]
 
     def take_results(self) -> list[tuple[ReadDone, int | StatusError]]:
         taken, self._results = self._results, []

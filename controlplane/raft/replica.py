@@ -636,12 +636,19 @@ class Replica:
     def applied_s(self) -> float:
         return float("-inf") if self._core is None else self._core.applied_s
 
+    async def confirm_commits(self, *, timeout_ms: int) -> None:
+        await self._read(timeout_ms, waits_for_large_entry=False)
+
     async def read_barrier(self, *, timeout_ms: int) -> int:
+        return await self._read(timeout_ms, waits_for_large_entry=True)
+
+    async def _read(self, timeout_ms: int, *, waits_for_large_entry: bool) -> int:
         if self._stopping or self._core is None:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         started = self._clock.monotonic()
-        self._core.read(deadline=started + timeout_ms / 1000, done=partial(_resolve, future))
+        deadline = started + timeout_ms / 1000
+        self._core.read(deadline=deadline, done=partial(_resolve, future), waits_for_large_entry=waits_for_large_entry)
         try:
             if self._loop is not None:
                 self._loop.advance_reads()

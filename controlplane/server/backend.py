@@ -430,7 +430,8 @@ class EmbeddedBackend:
             self._failed.set_result(error)
 
     async def catch_up(self, timeout_ms: int) -> None:
-        await self.raft.read_barrier(timeout_ms=timeout_ms)
+        # All replicas apply a large entry at the same time, so no other replica would serve the watches better.
+        await self.raft.confirm_commits(timeout_ms=timeout_ms)
 
     async def hand_over(self) -> None:
         if self._leads():
