@@ -61,7 +61,7 @@ def _note(context: BenchContext, kind: str, trials: Sequence[OverloadTrial]) -> 
                 note(f"{trigger}: duration", trial.lasted_s, "s")
             if trial.calm_s is not None:
                 note(f"{trigger}: time from its end until calm", trial.calm_s, "s")
-    for trial in trials:
-        note("needless elections", trial.needless_elections, "a trial")
+    if trials:
+        note("needless elections", sum(trial.needless_elections for trial in trials), "in all")
         for trouble in (Trouble.NODE, Trouble.LOST_POD, Trouble.EXIT):
-            note(trouble.value, trial.troubles[trouble], "a trial")
+            note(trouble.value, sum(trial.troubles[trouble] for trial in trials), "in all")
