@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.api_diff.values import Object
-from tests.autoscaler_diff.cases import random_case, written_cases
+from tests.autoscaler_diff.cases import Case, random_case, written_cases
+from tests.autoscaler_diff.kept import scales_against_metrics
 from tests.autoscaler_diff.run import CONTROLLER_MANAGER, run_cases
 
 pytestmark = [
@@ -33,6 +34,13 @@ SETTINGS = {
         "cpu-initialization-period": "1h",
     },
 }
+
+
+def ends_at_kept_difference(case: Case, theirs: Object, ours: Object) -> bool:
+    """Whether the first statuses that differ show the kept difference. The targets then have different sizes."""
+    pairs = zip(theirs["statuses"], ours["statuses"], strict=False)
+    first = next(((one, other) for one, other in pairs if one != other), None)
+    return first is not None and scales_against_metrics([metric for metric, _ in case.metrics], *first)
 
 
 def differences(theirs: Object, ours: Object) -> Iterator[str]:
@@ -58,8 +66,10 @@ async def test_both_autoscalers_do_the_same(settings: str, tmp_path: Path) -> No
     cases = {f"c{number}": case for number, case in enumerate(listed)}
     flags = [f"--horizontal-pod-autoscaler-{name}={value}" for name, value in SETTINGS[settings].items()]
     theirs, ours = await run_cases(cases, flags, tmp_path)
-    found = {name: lines for name in cases if (lines := list(differences(theirs[name], ours[name])))}
+    compared = [name for name, case in cases.items() if not ends_at_kept_difference(case, theirs[name], ours[name])]
+    found = {name: lines for name in compared if (lines := list(differences(theirs[name], ours[name])))}
     report = "".join(f"\n{name}, {cases[name].title}:\n  " + "\n  ".join(lines) for name, lines in found.items())
     if found:
         pytest.fail(f"{len(found)} of {len(cases)} cases differ:{report}", pytrace=False)
     assert sum(len(one["statuses"]) > 2 for one in theirs.values()) > len(cases) / 2, "the scripts were not played"
+    assert len(compared) > len(cases) / 2, "too many cases end at the kept difference"

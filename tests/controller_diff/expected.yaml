@@ -80,6 +80,22 @@
   when: ['^> .*revisionHistoryLimit: 0', '^> .*paused: true', '\A(?![\s\S]*^[-=] ReplicaSet)']
   lasting: true
 
+- name: new template with a new size
+  why: >-
+    A Deployment that gets a new template together with a new size starts no pods of the old templates. Kubernetes
+    first resizes the old ReplicaSets.
+  fields: (Deployment|ReplicaSet|Pod)\..*
+  when:
+    - '^> \{patch: Deployment(?=.*\btemplate: ).*\breplicas: .*\n<|^> \{delete: Deployment.*Orphan[\s\S]*^> \{create: Deployment.*\n<'
+    - '^- (ReplicaSet .*wanted=|Pod .* terminating)'
+    - '\A(?![\s\S]*^[-=] Deployment .*DeploymentPaused)'
+  lasting: true
+
+- name: spread after shrinking
+  why: >-
+    A ReplicaSet, ReplicationController or Job that shrinks keeps its topology spread constraints, and counts its earlier
+    choices. Kubernetes may empty a zone or a node. No history compares the nodes of these pods.
+
 - name: deadline of a rollout under way
   why: A rollout can exceed its deadline although Kubernetes keeps the condition of the earlier one.
   fields: Deployment.Progressing

@@ -71,6 +71,9 @@ class _Workload:
         self._add_template(self._chance.choice(["ready", "ready", "ready", "unready", "unready", "pending"]))
         return patch(self._kind, "a", spec={"template": self._templates[-1]})
 
+    def roll_and_scale(self):
+        return patch(self._kind, "a", spec=self.roll()["spec"] | self.scale()["spec"])
+
     def undo(self):
         """Restore an earlier template, as ``kubectl rollout undo`` does."""
         return patch(self._kind, "a", spec={"template": self._chance.choice(self._templates[:-1] or self._templates)})
@@ -96,7 +99,7 @@ def deployments(chance):
     made = _Workload(chance, "Deployment", replicas=chance.randint(2, 4))
     yield from (node(1), made.create(), KUBELETS, made.roll(), chance.choice([KUBELETS, SLOW_KUBELETS]))
     yield from _mix(
-        chance, *made.moves, made.scale, made.scale, made.scale, lambda: _taint(chance),
+        chance, *made.moves, made.scale, made.scale, made.scale, made.roll_and_scale, lambda: _taint(chance),
         lambda: [patch("Deployment", "a", spec={"paused": True}), chance.choice([made.roll, made.scale])()],
         lambda: patch("Deployment", "a", spec={"paused": False}),
         lambda: on_pod(chance, "cheap"),

@@ -47,6 +47,9 @@ class Rules:
         is_rollout = "kubelets" in step or ("patch" in step and list(step.get("spec", ())) == ["template"])
         if obj["kind"] == "ReplicaSet" and is_rollout:
             self._check_surge(obj, old, owner["spec"])
+        if obj["kind"] == "ReplicaSet" and old and "patch" in step and "template" in step.get("spec", ()):
+            grows = obj["spec"]["replicas"] > old["spec"]["replicas"] and not owner["spec"].get("paused")
+            _require(not grows or version_of(obj) == version_of(step), "a new template started old pods")
         if obj["kind"] != "Pod":
             return
         pods = [one for one in self._mirror.of("Pod") if owner_kind(one) == kind]

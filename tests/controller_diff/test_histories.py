@@ -136,6 +136,14 @@ def test_only_unavailable_pods_of_a_parallel_set_may_stop_later_than_on_kubernet
     assert bool(Difference(history, [], wanted, found).explanations()) == is_kept
 
 
+@pytest.mark.parametrize(
+    ("spec", "is_kept"), [({"template": {}, "replicas": 5}, True), ({"template": {}}, False), ({"replicas": 5}, False)]
+)
+def test_an_old_replica_set_may_differ_only_after_a_new_template_with_a_new_size(spec, is_kept):
+    before, theirs = ["ReplicaSet a@1 wanted=2"], ["ReplicaSet a@1 wanted=4"]
+    assert bool(Difference([patch("Deployment", "a", spec=spec)], before, theirs, before).explanations()) == is_kept
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.needs("etcd", "etcd-server")
