@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from controlplane.kube.quantity import to_milli
 from tests.api_diff.values import Object
@@ -15,16 +15,32 @@ _WISHES = {
 
 
 def scales_against_metrics(metrics: Sequence[Object], theirs: Object, ours: Object) -> bool:
-    """Whether two statuses show the same facts, and only Kubernetes wants to grow below all targets, or to shrink above
-    one."""
+    """Whether two statuses show the same facts, and only Kubernetes wants to grow for a metric below its target, or
+    to shrink for one above."""
     if any(theirs.get(name) != ours.get(name) for name in ("currentReplicas", "currentMetrics")):
         return False
     shown = zip(metrics, theirs.get("currentMetrics", ()), strict=False)
-    excesses = [_excess(metric, status) for metric, status in shown if status["type"]]
-    if not excesses or not max(excesses):
+    excesses = {_words_for(status): _excess(metric, status) for metric, status in shown if status["type"]}
+    if not excesses:
         return False
-    wrong = 1 if max(excesses) < 0 else -1
-    return wrong in _wishes(theirs) and wrong not in _wishes(ours)
+    if max(excesses.values()) < 0:
+        return 1 in _wishes(theirs) and 1 not in _wishes(ours)
+    if _deciding(excesses, theirs) < 0 and 1 in _wishes(theirs):  # another metric asks for fewer replicas
+        return bool(ours["desiredReplicas"] <= theirs["desiredReplicas"])
+    if _deciding(excesses, ours) > 0 >= _deciding(excesses, theirs) and _wishes(ours) == _wishes(theirs) == {0}:
+        return True  # another metric has kept Kubernetes from shrinking
+    return max(excesses.values()) > 0 and -1 in _wishes(theirs) and -1 not in _wishes(ours)
+
+
+def _words_for(status: Object) -> tuple[str, str]:
+    """The words with which conditions name a metric, and its status, which tells equal names apart."""
+    source = status[status["type"][0].lower() + status["type"][1:]]
+    return source["metric"]["name"] if "metric" in source else f"from {source['name']} ", str(status)
+
+
+def _deciding(excesses: Mapping[tuple[str, str], int], status: Object) -> int:
+    """The excess of the metric that has asked for the most replicas, or 0 if the status names none."""
+    return next((excess for (words, _), excess in excesses.items() if words in str(status["conditions"])), 0)
 
 
 def _excess(metric: Object, status: Object) -> int:

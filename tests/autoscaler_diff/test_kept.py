@@ -10,7 +10,7 @@ from tests.autoscaler_diff.kept import scales_against_metrics
 
 
 def status(percent: int, desired: int) -> Object:
-    metric = {"type": "Resource", "resource": {"current": {"averageUtilization": percent}}}
+    metric = {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": percent}}}
     return {"currentReplicas": 4, "desiredReplicas": desired, "currentMetrics": [metric], "conditions": []}
 
 
