@@ -25,6 +25,7 @@ from controlplane.controllers.workloads.spread_decide import Surroundings
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import Labels
 from controlplane.kube.objects import queue_key
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["PodControl", "may_adopt", "random_suffix"]
@@ -64,12 +65,12 @@ class PodControl:
             self.expectations.deletion_observed(key, name)
 
     def surroundings(self, namespace: str, pods: Cache[Pod], nodes: Cache[Node]) -> Surroundings:
-        """The pods of a namespace and the nodes. A pod that another owner is just deleting already counts as gone."""
+        """The pods of a namespace and the nodes. Lost pods, and those that an owner is deleting, count as gone."""
 
         def pods_with(labels: Labels) -> Iterator[Pod]:
             label = min(labels.items(), default=None)
             for pod in pods.by_index(BY_LABEL, label_key(namespace, *label)) if label else pods.list():
-                if pod.metadata.namespace == namespace and is_active(pod) and not self._is_going(pod):
+                if pod.metadata.namespace == namespace and is_active(pod) and not (is_lost(pod) or self._is_going(pod)):
                     yield pod
 
         return Surroundings(pods_with, lambda name: node.metadata.labels if (node := nodes.get(name)) else {})

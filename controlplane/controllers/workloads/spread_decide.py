@@ -20,6 +20,8 @@ __all__ = ["NO_SURROUNDINGS", "Surroundings", "keep_spread"]
 
 #: A node's value of the topology key of each constraint, or None if the node lacks that label.
 _Place = tuple[str | None, ...]
+#: The pods of each place that may be deleted, each with its position in the order of deletion.
+_Candidates = dict[_Place, deque[tuple[int, Pod]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,19 +71,36 @@ def keep_spread(
         spreads.append(spread)
     chosen: list[Pod] = []
     for _, equal in groupby(order, cost):
-        places: dict[_Place, deque[tuple[int, Pod]]] = defaultdict(deque)
+        places: _Candidates = defaultdict(deque)
         for rank, pod in enumerate(equal):
             yield
             node = around.node_labels(pod.spec.nodeName)
             places[tuple(node.get(rule.topologyKey) for rule in rules)].append((rank, pod))
-        while places and len(chosen) < count:
-            place = yield from _fullest(places, spreads)
-            chosen.append(places[place].popleft()[1])
-            if not places[place]:
-                del places[place]
-            for spread, domain in zip(spreads, place, strict=True):
-                spread.pods[domain] -= 1
+        chosen += yield from _take(places, min(count - len(chosen), sum(map(len, places.values()))), spreads)
+        if len(chosen) == count:
+            break
     return chosen
+
+
+def _take(places: _Candidates, count: int, spreads: Sequence[_Spread]) -> Parts[list[Pod]]:
+    """Take pods from the fullest places. With several constraints, an early choice may prove wrong, so each choice is
+    then undone and made a second time."""
+    taken: deque[tuple[_Place, tuple[int, Pod]]] = deque()
+    for _ in range(count if len(spreads) == 1 else 2 * count):
+        if len(taken) == count:
+            place, candidate = taken.popleft()
+            places[place].appendleft(candidate)
+            _add(spreads, place, 1)
+        place = yield from _fullest(places, spreads)
+        taken.append((place, places[place].popleft()))
+        _add(spreads, place, -1)
+    return [pod for _, (_, pod) in taken]
+
+
+def _add(spreads: Sequence[_Spread], place: _Place, pods: int) -> None:
+    for spread, domain in zip(spreads, place, strict=True):
+        if domain is not None:
+            spread.pods[domain] += pods
 
 
 def _count(rule: TopologySpreadConstraint, labels: Labels, around: Surroundings) -> Parts[_Spread]:
@@ -95,7 +114,7 @@ def _count(rule: TopologySpreadConstraint, labels: Labels, around: Surroundings)
     return _Spread(rule.maxSkew or 1, rule.whenUnsatisfiable != "ScheduleAnyway", pods)
 
 
-def _fullest(places: dict[_Place, deque[tuple[int, Pod]]], spreads: Sequence[_Spread]) -> Parts[_Place]:
+def _fullest(places: _Candidates, spreads: Sequence[_Spread]) -> Parts[_Place]:
     """The place that can best spare a pod. A violation of a hard constraint counts first, then that of a soft one, and
     then the distance from the fullest domains."""
     most = [max(spread.pods.values(), default=0) for spread in spreads]
@@ -110,5 +129,6 @@ def _fullest(places: dict[_Place, deque[tuple[int, Pod]]], spreads: Sequence[_Sp
                 hard += max(0, skew - spread.max_skew)
             else:
                 soft += max(0, skew - spread.max_skew)
-        harms[place] = hard, soft, skews, pods[0][0]
+        if pods:
+            harms[place] = hard, soft, skews, pods[0][0]
     return min(harms, key=harms.__getitem__)

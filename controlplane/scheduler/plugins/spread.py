@@ -29,6 +29,7 @@ from controlplane.scheduler.snapshot import Group, PodFacts
 __all__ = ["PodTopologySpread", "SelectorSpread"]
 
 _SPREAD: Final = "node(s) didn't match pod topology spread constraints"
+_TEMPLATE_HASH: Final = "pod-template-hash"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,11 @@ class _Constraints(NamedTuple):
 
 class PodTopologySpread(Plugin[_Constraints]):
     """Exclude the nodes where the pod would violate a hard topology spread constraint. For each soft constraint, prefer
-    the domains with few matching pods."""
+    the domains with few matching pods.
+
+    During a rollout, also prefer the domains with few pods of the same revision. The old pods are about to go, so a
+    domain that has only them would end up empty.
+    """
 
     reads = PluginInput.ALL_PODS
     weight = 2
@@ -77,6 +82,7 @@ class PodTopologySpread(Plugin[_Constraints]):
         self._spreads = [
             (spread, Census(partial(self._is_sibling, spread)), self._eligible(spread, spreads)) for spread in spreads
         ]
+        self._revision = Census(self._is_same_revision)
 
     @staticmethod
     def pod_key(pod: PendingPod) -> _Constraints | None:
@@ -112,12 +118,16 @@ class PodTopologySpread(Plugin[_Constraints]):
 
     def score(self, nodes: int) -> Iterator[Scores]:
         for spread, census, eligible in self._spreads:
-            if spread.hard:
-                continue
-            by_count, counts = self._count(spread, census, eligible)
-            if counts:
-                least, most = min(counts), max(counts)
-                yield points({most - count: there for count, there in by_count.items()}, 0, most - least)
+            if not spread.hard:
+                yield self._prefer_few(spread, census, eligible)
+            is_revision = _TEMPLATE_HASH in self._labels and spread.matches(self._labels)
+            if is_revision and census.take(self.snapshot) != self._revision.take(self.snapshot):
+                yield self._prefer_few(spread, self._revision, eligible)
+
+    def _prefer_few(self, spread: _Spread, census: Census, eligible: int) -> Scores:
+        by_count, counts = self._count(spread, census, eligible)
+        least, most = min(counts, default=0), max(counts, default=0)
+        return points({most - count: there for count, there in by_count.items()}, 0, most - least)
 
     def _count(self, spread: _Spread, census: Census, eligible: int) -> tuple[Mapping[int, int], list[int]]:
         """Group the nodes by the number of matching pods in their domain. Also return the numbers of those domains that
@@ -144,6 +154,9 @@ class PodTopologySpread(Plugin[_Constraints]):
     def _is_sibling(self, spread: _Spread, group: Group, _namespaces: Mapping[str, Labels]) -> bool:
         is_near = spread.needed <= group.labels and group.namespace == self.key.namespace
         return is_near and not group.going and spread.matches(group.label_map)
+
+    def _is_same_revision(self, group: Group, _namespaces: Mapping[str, Labels]) -> bool:
+        return (group.namespace, group.labels) == (self.key.namespace, self.key.labels) and not group.going
 
 
 class SelectorSpread(Plugin[str]):

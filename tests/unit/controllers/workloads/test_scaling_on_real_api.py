@@ -41,6 +41,26 @@ async def test_a_workload_that_shrinks_keeps_a_pod_in_each_zone(kind: str, size:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("replicas", "surge", "unavailable"), [(3, 1, 0), (6, 1, 0), (6, 2, 1), (9, 3, 2), (6, 6, 0)])
+@pytest.mark.parametrize("when", ["DoNotSchedule", "ScheduleAnyway"])
+async def test_a_rollout_ends_with_even_zones(replicas: int, surge: int, unavailable: int, when: str) -> None:
+    """The new pods must not gather in the zone with the most room, because all old pods go in the end."""
+    manifest = "{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {}}"
+    strategy = {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}
+    spec = {"replicas": replicas, "selector": {"matchLabels": LABELS}, "strategy": strategy}
+    async with fleet(nodes=0) as f:
+        for node in ("a1", "a2", "a3", "a4", "a5", "a6", "b1", "c1"):
+            await add_node(f, node, {"zone": node[0]})
+        for image in ("v1", "v2"):
+            rules = [RULE | {"whenUnsatisfiable": when, "labelSelector": {"matchLabels": LABELS}}]
+            pod_spec = {"containers": [{"name": "main", "image": image}], "topologySpreadConstraints": rules}
+            await f.apply(manifest, template={"metadata": {"labels": LABELS}, "spec": pod_spec}, **spec)
+            await f.live(0.3 * replicas)
+            zones = Counter((pod.spec.nodeName[0], pod.spec.containers[0].image) for pod in f.alive.values())
+            assert zones == {(zone, image): replicas // 3 for zone in "abc"}
+
+
+@pytest.mark.slow
 async def test_a_job_does_not_examine_its_counted_pods_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each reconcile examined all pods that had ever succeeded."""
     examined, decide = [], job_controller.decide
