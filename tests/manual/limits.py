@@ -14,6 +14,7 @@ from controlplane.base import byte_limited_cache, http, limits, paced_port, revo
 from controlplane.cli import manifests
 from controlplane.console import server as console
 from controlplane.console import workload as console_lists
+from controlplane.controllers import bulk_writes, pacing
 from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import column_path, documents, structural
@@ -113,6 +114,12 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "parameter objects of a binding": policies._PARAMS_MAX,
     },
     "Load on a replica": {
+        "creations of pods and deletions that all controllers have in flight, beyond one for each owner": (
+            bulk_writes.IN_FLIGHT_MAX
+        ),
+        "a manager's time for the reconciles of one object; beyond it, they wait": (
+            f"{pacing._SHARE:.0%}, after {pacing._BURST_S:g} s of work"
+        ),
         "the wait in a queue": f"{control.WAIT_S_MAX:g} s, or a quarter of the request's timeout",
         "memory of one flow's running requests": _size(control._FLOW_BYTES_MAX),
         "memory of all running requests": _size(control._BYTES_MAX),
