@@ -60,6 +60,6 @@ rollbacks:
       func: heal
 extensions:
   - name: quarterdeck
-    budgets: {write_gap_s: 1.0, requests_failed: null, pods_restarted: null}
+    budgets: {write_gap_s: 1.0, requests_failed: null}
     workload: [kv, watch, http, stateful]
     nodes_min: 2

@@ -64,6 +64,8 @@ _BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _BODY_BYTES_MAX: Final = 10 * 1024
 #: The number of attempts in each period while a probe cannot be run at all.
 _TRIES: Final = 3
+#: A probe that ends this long after its time limit shows that the agent was paused or starved meanwhile.
+_LATE_S: Final = 0.5
 
 
 class ProbeKind(Enum):
@@ -182,7 +184,7 @@ async def run_probe(
         is_due = began_s >= due_s - _EARLY_S
         if is_due:  # as with a ticker, the period runs from start to start, and missed probes are not made up for
             due_s += period_s * max((began_s - due_s) // period_s + 1, 1)
-        result = await _check(prober, probe, target, _TRIES if is_due else 1)
+        result = await _check(prober, probe, target, clock, _TRIES if is_due else 1)
         before = tracker.outcome
         if result.ok or (is_due and began_s >= counts_from_s - _EARLY_S):
             on_result(kind, result)
@@ -199,10 +201,12 @@ async def run_probe(
         fast_s = min(fast_s * _FAST_GROWTH, period_s)
 
 
-async def _check(prober: Prober, probe: Probe, target: ProbeTarget, tries: int) -> ProbeResult:
+async def _check(prober: Prober, probe: Probe, target: ProbeTarget, clock: Clock, tries: int) -> ProbeResult:
+    """Repeat a probe whose result is unknown, or that may have failed only because the agent was late."""
     for _ in range(tries):
+        late_s = clock.monotonic() + (probe.timeoutSeconds or 1) + _LATE_S
         result = await prober.check(probe, target)
-        if not result.is_unknown:
+        if result.ok or not (result.is_unknown or clock.monotonic() > late_s):
             break
     return result
 

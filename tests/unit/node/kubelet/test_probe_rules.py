@@ -62,6 +62,14 @@ async def test_the_period_runs_from_start_to_start(bench):
     assert asked == [0, 5, 10, 15]
 
 
+@pytest.mark.parametrize(("takes_s", "times"), [(1, [0, 30]), (5, [0, 30, 35])])
+async def test_a_probe_is_repeated_if_it_has_failed_during_a_pause_of_the_agent(bench, takes_s, times):
+    asked = script(bench, lambda at_s, _: at_s != 30, takes_s=takes_s)
+    await bench.begin(pod_with(livenessProbe=Probe(periodSeconds=30)))
+    await bench.clock.run_for(50)
+    assert asked == times
+
+
 async def test_the_initial_delay_counts_from_the_start_of_the_container(bench):
     asked = script(bench, lambda *_: True)
     await bench.begin(
