@@ -372,6 +372,7 @@ class _OpenSession:
         #: Heartbeats without an answer: their sequence numbers, and the stopwatch's times at which they were sent.
         self._unanswered: deque[tuple[int, float]] = deque()
         self._batch_sent_s: float | None = None
+        self._batch_limit_s = 0.0
         #: Statuses wait for the first assignments. These show which statuses are stored, and adopted pods may learn
         #: from them that they are ready.
         self._has_assignments = False
@@ -394,9 +395,12 @@ class _OpenSession:
         if self.trouble is not _Trouble.NOT_STORING:
             return
         is_busy = await is_ready(self.channel, self._clock, _SILENCE_LONGEST_S)
-        if is_busy and self._batch_sent_s is not None and self._session._open is self:
-            now_s = self._clock.monotonic()
-            self._session._statuses.missed(self._stopwatch.read(now_s) - self._batch_sent_s, now_s)
+        if self._batch_sent_s is None or self._session._open is not self:
+            return
+        now_s = self._clock.monotonic()
+        self._session._statuses.missed(self._batch_limit_s, now_s)  # another replica may be as slow
+        if is_busy:
+            self._batch_limit_s = self._session._statuses.limit_s(self._batch_limit_s, now_s)
             self._judge()
 
     def _judge(self) -> float:
@@ -412,12 +416,11 @@ class _OpenSession:
             left_s = self._unanswered[0][1] + limit_s - counted_s
         if self._batch_sent_s is not None and not self.has_leader:
             self._batch_sent_s = counted_s
-        stored_s = 0.0 if self._batch_sent_s is None else counted_s - self._batch_sent_s
         if left_s <= 0:
             self.trouble = _Trouble.SILENT
         elif self._contact == HeartbeatAck.CUT_OFF:
             self.trouble = _Trouble.CUT_OFF
-        elif stored_s and stored_s > session._statuses.limit_s(session._usual_s(STATUS_ACK_MAX_S), now_s):
+        elif self._batch_sent_s is not None and counted_s - self._batch_sent_s > self._batch_limit_s:
             self.trouble = _Trouble.NOT_STORING
         else:
             self.trouble = None
@@ -523,7 +526,9 @@ class _OpenSession:
             session._to_send.clear()
             batch = session.outbox.next_batch() if self._has_assignments or session._goodbye else None
             if batch is not None:
-                self._batch_sent_s = self._stopwatch.read(self._clock.monotonic())
+                now_s = self._clock.monotonic()
+                self._batch_sent_s = self._stopwatch.read(now_s)
+                self._batch_limit_s = session._statuses.limit_s(session._usual_s(STATUS_ACK_MAX_S), now_s)
                 self._outgoing.put_nowait(AgentMessage(statuses=batch))
             if session._goodbye is not None:
                 self._outgoing.put_nowait(AgentMessage(goodbye=session._goodbye))

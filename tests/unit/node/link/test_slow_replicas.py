@@ -57,6 +57,15 @@ async def test_a_ready_replica_may_take_long_for_statuses(world: World, store_s:
     assert (len(world.all("hello")), len(world.all("statuses"))) == (1, 1)
 
 
+@pytest.mark.parametrize(("store_s", "batches"), [(6, 2), (25, 4)])
+async def test_the_limit_for_statuses_grows_with_each_move(world: World, store_s: float, batches: int) -> None:
+    world.set_all(store_s=store_s, is_ready=False)
+    world.session.report(running("a"))
+    await world.run_for(3 * store_s)
+    assert world.session.outbox.all_stored
+    assert len(world.all("statuses")) == batches
+
+
 @pytest.mark.parametrize(("is_ready", "limit_s"), [(False, 5.8), (True, 61)])
 async def test_a_replica_that_stores_nothing_is_left(world: World, is_ready: bool, limit_s: float) -> None:
     await world.run_for(0.1)
