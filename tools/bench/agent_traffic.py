@@ -71,8 +71,10 @@ class BusyAgent(SimulatedAgent):
         """Run until cancelled."""
         async with self._client, self._tasks:
             refreshing = self._sources.run(self._started.keys, self._refresh, lambda: self.session.slack_s)
-            for work in (self.session.run(), self.view.run(), self._events.run(), refreshing):
-                self._tasks.create_task(work)
+            parts = self.session.run(), self.view.run(), self._events.run(), refreshing
+            await asyncio.wait([self._tasks.create_task(one) for one in parts], return_when=asyncio.FIRST_COMPLETED)
+            # The group would ignore a part that ends because gRPC has cancelled its call.
+            raise RuntimeError(f"a task of the simulated agent {self.name} has ended")
 
     def start(self, pod: Pod) -> None:
         if pod.status.phase == "Running":

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 PROCESS: Final = "simulated-nodes"
 _LATE_S: Final = 0.5
 #: Number of new nodes that register at the same time.
-_JOINING: Final = 4
+_JOINING: Final = 8
 
 
 def room_for(nodes: int) -> tuple[str, ...]:
