@@ -22,6 +22,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypedDict, cast
 
 from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.cooperative import call_cooperatively, in_steps
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import PROPOSALS_PENDING_MAX, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
@@ -57,7 +58,7 @@ from controlplane.store.errors import (
     request_too_large,
 )
 from controlplane.store.kv import Freeze, PatientCaller
-from controlplane.store.leases import LEASE_BYTES
+from controlplane.store.leases import LEASE_BYTES, in_order
 from controlplane.store.store import Store
 from controlplane.store.txn import (
     Scan,
@@ -76,8 +77,8 @@ DEFAULT_TIMEOUT_MS: Final = 5_000
 #: How often an idle in-process watch with progress_notify gets a bookmark.
 _PROGRESS_EVERY_S: Final = 10.0
 
-#: Most keys that the ranges of a transaction with writes may read. Every replica reads them in one step, in which
-#: nothing else runs, and remembers the answer. This takes about as long as a heartbeat interval.
+#: Most keys that the ranges of a transaction with writes may read. Every replica reads them while later writes wait,
+#: and remembers the answer.
 _TXN_KEYS_READ_MAX: Final = 30_000
 #: Kinds of commands whose permission is checked before the request. Checking a transaction takes long, and apply does
 #: not check the permission for a compaction.
@@ -107,6 +108,8 @@ _SWEEP_PAUSE_S: Final = 0.005
 _LEASE_ID_MAX: Final = (1 << 63) - 1
 #: Memory that a version needs in addition to its key and value: the number in ``store.keyspace``, rounded up.
 _VERSION_BYTES: Final = 512
+#: Handling one key of a lease takes as long as handling this many bytes of an object.
+_KEY_BYTES: Final = 64
 
 
 class _Terms(TypedDict):
@@ -135,7 +138,10 @@ class KVService(rpc_pb2_grpc.KVServicer):
     async def DeleteRange(  # noqa: N802
         self, request: rpc_pb2.DeleteRangeRequest, context: Context
     ) -> rpc_pb2.DeleteRangeResponse:
-        return await self._kv.delete_range(request, **await self._admit(context, metrics.DELETE))
+        response: Any = await self._kv.write("delete_range", request, **await self._admit(context, metrics.DELETE))
+        # With prev_kv, the response may be too long to parse and encode again.
+        takes_bytes = getattr(context, "takes_pieces", False)
+        return response if takes_bytes else rpc_pb2.DeleteRangeResponse.FromString(response)
 
     async def Txn(self, request: rpc_pb2.TxnRequest, context: Context) -> rpc_pb2.TxnResponse:  # noqa: N802
         return await self._kv.txn(request, **await self._admit(context, metrics.TXN))
@@ -369,7 +375,7 @@ class LocalKV:
         at, _ = read_varint(reply, tag_bytes, LENGTH_BITS)
         end = at + 2 + reply[at + 1]
         header_bytes = b"".join((self._header_start, reply[at + 2 : end], self._header_end))
-        return b"".join((b"\x0a", varint(len(header_bytes)), header_bytes, reply[end:]))
+        return b"".join((b"\x0a", varint(len(header_bytes)), header_bytes, memoryview(reply)[end:]))
 
     def _failure(self, outcome: NeverSent | UnknownOutcome, term: int) -> StatusError:
         """The error, with etcd's text, for a write that this replica did not see applied."""
@@ -713,7 +719,10 @@ class LocalKV:
         """Renew a lease. TTL 0 in the answer means that the lease does not exist. The header's revision is from before
         the renewal."""
         if caller is not None and (user := await caller.user()) is not None:
-            check_lease_write(self._store.auth, self._store.leases, user, request.ID)
+            store = self._store
+            await call_cooperatively(
+                self._lease_bytes(request.ID), check_lease_write, store.auth, store.leases, user, request.ID
+            )
         header = self.header()
         ttl_s = await self.lessor.keep_alive(request.ID, timeout_ms=timeout_ms or self._default_timeout_ms)
         return rpc_pb2.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
@@ -727,25 +736,41 @@ class LocalKV:
         lease = self._store.leases.get(request.ID)
         ttl_s = -1 if lease is None else await self.lessor.time_to_live(request.ID, timeout_ms=timeout_ms)
         user = None if caller is None else await caller.user()
-        if user is not None and request.keys:
-            check_lease_read(self._store.auth, self._store.leases, user, request.ID)
+        while request.keys and self._store.is_mid_entry:  # a lease may have lost a part of its keys
+            await self._raft.read_barrier(timeout_ms=timeout_ms)
         response = rpc_pb2.LeaseTimeToLiveResponse(header=self.header(), ID=request.ID, TTL=ttl_s)
         if lease is not None and ttl_s >= 0:
             response.grantedTTL = lease.ttl_s
             if request.keys:
-                response.keys.extend(lease.keys)
+                await call_cooperatively(_KEY_BYTES * lease.key_count, self._list, lease.unsorted_keys, user, response)
         return response
+
+    def _list(self, keys: list[bytes], user: str | None, response: rpc_pb2.LeaseTimeToLiveResponse) -> None:
+        for key in in_steps(in_order(keys)):
+            if user is not None:
+                check_read(self._store.auth, user, key)
+            response.keys.append(key)
+
+    def _lease_bytes(self, lease_id: int) -> int:
+        lease = self._store.leases.get(lease_id)
+        return 0 if lease is None else _KEY_BYTES * lease.key_count
 
     async def lease_leases(
         self, *, timeout_ms: int | None = None, caller: Caller | None = None
     ) -> rpc_pb2.LeaseLeasesResponse:
         """List the ids of all leases. As in etcd, the caller must be permitted to read every key of every lease."""
         await self.barrier(timeout_ms)
-        if caller is not None and (user := await caller.user()) is not None:
-            for lease in self._store.leases:
-                check_lease_read(self._store.auth, self._store.leases, user, lease.id)
-        statuses = [rpc_pb2.LeaseStatus(ID=lease.id) for lease in self._store.leases]
-        return rpc_pb2.LeaseLeasesResponse(header=self.header(), leases=statuses)
+        user = None if caller is None else await caller.user()
+        ids, response = list(self._store.leases.by_id), rpc_pb2.LeaseLeasesResponse(header=self.header())
+        count = len(ids) + (0 if user is None else self._store.key_count)
+        await call_cooperatively(_KEY_BYTES * count, self._list_leases, ids, user, response)
+        return response
+
+    def _list_leases(self, ids: list[int], user: str | None, response: rpc_pb2.LeaseLeasesResponse) -> None:
+        for lease_id in in_steps(ids):
+            if user is not None:
+                check_lease_read(self._store.auth, self._store.leases, user, lease_id)
+            response.leases.add(ID=lease_id)
 
     def _new_lease_id(self) -> int:
         while True:

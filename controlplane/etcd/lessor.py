@@ -11,7 +11,10 @@ other replicas.
   log before the answer, so that no later leader uses the old value.
 - Renewals that arrive together share one request to the leader and one confirmation. A renewal that needs more than
   this, such as a log entry, is then repeated alone, so that it does not delay the others.
-- After the leader's process was suspended, it waits for renewals before it lets any lease expire.
+- Renewals are answered while a large log entry is applied, unless they need a log entry. Such a renewal does not see a
+  revocation that waits behind the large entry.
+- After the leader's process was suspended, or has applied one entry for long, it waits for renewals before it lets any
+  lease expire.
 - An expiry is a command in the log that contains the leader's term. The store ignores the command of a deposed leader.
 
 Without renewals, a lease may live longer than its TTL after changes of leader. Checkpoints (etcd's LeaseCheckpoint)
@@ -244,7 +247,8 @@ class Lessor:
         }
         if ttls_s:
             self._restart_timers(timers, ttls_s)
-            if await self._confirmed_timers() is not timers:
+            await self._raft.confirm_commits(timeout_ms=_EXPIRY_TIMEOUT_MS)
+            if self._timers is not timers:
                 raise StatusError(Code.UNAVAILABLE, "etcdserver: leader changed")
             self._restart_timers(timers, ttls_s)
         answers = [ttls_s.get(lease_id, _NOT_RENEWED) for lease_id in ids]
@@ -252,10 +256,10 @@ class Lessor:
         return _pack(answers)
 
     def _restart_timers(self, timers: _Timers, ttls_s: dict[int, int]) -> None:
-        """Restart the timers of these leases. Leases without a timer were revoked, and are removed from ``ttls_s``."""
+        """Restart the timers of these leases. Revoked leases are removed from ``ttls_s``."""
         now_s = self._clock.monotonic()
         for lease_id, ttl_s in list(ttls_s.items()):
-            if lease_id in timers.deadlines_s:
+            if lease_id in timers.deadlines_s and lease_id != self._leases.ending:
                 timers.deadlines_s[lease_id] = now_s + ttl_s
             else:
                 del ttls_s[lease_id]
@@ -346,15 +350,20 @@ class Lessor:
 
     async def _tick(self, timers: _Timers) -> None:
         listens_until_s = 0.0
+        applied_index, on_time_at_s = 0, self._clock.monotonic()
         while self._timers is timers:
             slept_at_s = self._clock.monotonic()
             await next_tick(self._clock, _TICK_S)
             now_s = self._clock.monotonic()
-            late_s = now_s - slept_at_s - _TICK_S
+            status = self._raft.status()
+            if status.applied_index != applied_index or status.applied_index >= status.commit_index:
+                on_time_at_s = slept_at_s  # no large entry keeps clients waiting
+            applied_index = status.applied_index
+            late_s = now_s - on_time_at_s - _TICK_S
             if late_s > _LATE_S:
                 # Renewals that arrived in that time are not read yet. They may also wait at a follower that stays busy
                 # for the same time.
-                listens_until_s = now_s + min(late_s, _LISTEN_S_MAX)
+                listens_until_s = max(listens_until_s, now_s + min(late_s, _LISTEN_S_MAX))
             if now_s < listens_until_s:
                 continue
             for lease_id in _due(timers, now_s):

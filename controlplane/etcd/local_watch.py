@@ -9,13 +9,13 @@ from functools import partial
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import wake_in_turn
+from controlplane.base.cooperative import CooperativeLoop, wake_in_turn
 from controlplane.etcd.calls import Caller
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.store.auth import check_read
 from controlplane.store.errors import CompactedError
 from controlplane.store.store import Store
-from controlplane.store.watch import Watcher, Watchers
+from controlplane.store.watch import LargeRevision, Watcher, Watchers
 
 #: The time that an in-process watch needs to pass on an event, in microseconds.
 _EVENT_US: Final = 80
@@ -67,7 +67,7 @@ async def watch_keyspace(
     )
     ticking = asyncio.create_task(_tick(work, clock, progress_every_s)) if request.progress_notify else None
     try:
-        async with aclosing(_responses(watcher, work, request, header)) as responses:
+        async with aclosing(_responses(watcher, work, request, header, clock)) as responses:
             yield responses
     finally:
         watcher.cancel()
@@ -81,11 +81,20 @@ async def _tick(work: asyncio.Event, clock: Clock, every_s: float) -> None:
         work.set()
 
 
+async def _whole(revision: LargeRevision, header: rpc_pb2.ResponseHeader, clock: Clock) -> rpc_pb2.WatchResponse:
+    response, turns = rpc_pb2.WatchResponse(header=header), CooperativeLoop(clock)
+    for piece in revision.pieces():
+        await turns.give()
+        response.MergeFromString(piece)
+    return response
+
+
 async def _responses(
     watcher: Watcher,
     work: asyncio.Event,
     request: rpc_pb2.WatchCreateRequest,
     header: Callable[[int], rpc_pb2.ResponseHeader],
+    clock: Clock,
 ) -> AsyncGenerator[rpc_pb2.WatchResponse, None]:
     woken = False
     while True:
@@ -94,7 +103,9 @@ async def _responses(
         except CompactedError as error:
             yield rpc_pb2.WatchResponse(header=header(0), canceled=True, compact_revision=error.compact_revision)
             return
-        if batch:
+        if isinstance(batch, LargeRevision):
+            yield await _whole(batch, header(watcher.progress), clock)
+        elif batch:
             events = [event for _, events in batch for event in events]
             yield rpc_pb2.WatchResponse(header=header(watcher.progress), events=events)
         elif (

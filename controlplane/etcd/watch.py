@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import wake_in_turn
+from controlplane.base.cooperative import CooperativeLoop, wake_in_turn
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import REQUEST_BYTES_MAX, WATCH_BUFFER_EVENTS_MAX, WATCHERS_MAX
 from controlplane.base.rand import Rand
@@ -38,7 +38,7 @@ from controlplane.pb.etcd import kv_pb2, rpc_pb2, rpc_pb2_grpc
 from controlplane.store.auth import check_read
 from controlplane.store.errors import CompactedError, compacted
 from controlplane.store.store import Store
-from controlplane.store.watch import Watcher
+from controlplane.store.watch import LargeRevision, Watcher
 
 #: How often an idle watch with progress_notify is told the revision (etcd's --watch-progress-notify-interval).
 PROGRESS_EVERY_S: Final = 600.0
@@ -136,7 +136,7 @@ class WatchService(rpc_pb2_grpc.WatchServicer):
         """Serve one stream until the client or the server ends it, or the leader is lost."""
         self._guard.check(context, stream=True)
         caller = self._authorizer.caller(context)
-        stream = _Stream(self._kv, self._store, context, caller, self._responses, self._watches_of)
+        stream = _Stream(self._kv, self._store, context, caller, self._responses, self._watches_of, self._clock)
         metrics.WATCH_STREAMS.inc()
         try:
             await serve(self._guard, context, together(stream.read(requests), stream.send(), self._tick(stream)))
@@ -162,7 +162,9 @@ class _Stream:
         caller: Caller,
         responses: SharedResponses,
         watches_of: Counter[bytes],
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._kv = kv
         self._store = store
         self._context = context
@@ -399,6 +401,9 @@ class _Stream:
                 await asyncio.sleep(0)  # a long section of history had no event for this watch
             return
         watch.idle = watch.progress_due = False
+        if isinstance(batch, LargeRevision):
+            await self._send_large(watch, batch, self._kv.header(progress))
+            return
         events = batch[0][1] if len(batch) == 1 else [event for _, events in batch for event in events]
         metrics.WATCH_EVENTS.inc(len(events))
         if len(events) == 1:
@@ -409,6 +414,29 @@ class _Stream:
             for piece in fragments(response, REQUEST_BYTES_MAX):
                 await self._context.write(piece)
         else:
+            await self._context.write(response)
+
+    async def _send_large(self, watch: _Watch, revision: LargeRevision, header: rpc_pb2.ResponseHeader) -> None:
+        """Encode the revision in steps, and send it as one response or in fragments."""
+        turns = CooperativeLoop(self._clock)
+        pieces: list[bytes] = []
+        size_bytes = 0
+        for piece in revision.pieces():
+            if watch.fragment and piece and pieces and size_bytes + len(piece) >= REQUEST_BYTES_MAX:
+                await self._write(rpc_pb2.WatchResponse(header=header, watch_id=watch.id, fragment=True), pieces)
+                pieces = []
+                size_bytes = 0
+            pieces.append(piece)
+            size_bytes += len(piece)
+            await turns.give()
+        metrics.WATCH_EVENTS.inc(revision.count)
+        await self._write(rpc_pb2.WatchResponse(header=header, watch_id=watch.id), pieces)
+
+    async def _write(self, response: rpc_pb2.WatchResponse, events: list[bytes]) -> None:
+        if getattr(self._context, "takes_pieces", False):
+            await self._context.write([response.SerializeToString(), *events])
+        else:
+            response.MergeFromString(b"".join(events))
             await self._context.write(response)
 
 

@@ -1,6 +1,7 @@
 """A copy of the cluster's keys in memory, with their recent history. One stream of etcd's watch service feeds it.
 
-Invariant: at each of its revisions, the mirror has exactly the keys that etcd had at that revision.
+Invariant: at each of its revisions, the mirror has exactly the keys that etcd had at that revision. A large revision
+is applied in slices, and readers use the revision before it meanwhile.
 
 If etcd's user may read everything between our two prefixes, the stream has one watch. Otherwise it has one for each
 prefix, and a revision is applied when both watches have passed it. A watch does not learn of revisions that change none
@@ -22,6 +23,7 @@ from typing import Final, NamedTuple
 
 from controlplane.api.stored.objects import put_op
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB
 from controlplane.external import metrics
@@ -31,7 +33,7 @@ from controlplane.external.kv import RemoteKV
 from controlplane.external.watch import PROGRESS_REQUEST
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.store.keyspace import Keyspace, Version
+from controlplane.store.keyspace import LARGE_EVENTS, Keyspace, Version
 from controlplane.store.watch import Watchers
 from controlplane.store.wire import frame_kv
 
@@ -114,7 +116,7 @@ class Mirror:
         while True:
             try:
                 ranges = await self._ranges()
-                if self._needs_load:
+                if self._needs_load or self.keyspace.changed:  # the stream may have ended within a large revision
                     await self._load()
                 with closing(await self._connection.watch()) as stream:
                     await run_until_first(
@@ -180,29 +182,33 @@ class Mirror:
                         _log.info("event=following_etcd endpoint=%s", stream.endpoint)
                     self.failure, uncreated = None, uncreated - 1
                 elif response.events or not uncreated:  # etcd holds back the events of a new watch, but not progress
-                    _collect(response, complete, changes)
-            self._apply(changes, min(complete.values()))
+                    await _collect(response, complete, changes, CooperativeLoop(self._clock))
+            await self._apply(changes, min(complete.values()))
             if changes:
                 self._want(max(changes))
 
-    def _apply(self, changes: dict[int, list[KeyValue]], until: int) -> None:
+    async def _apply(self, changes: dict[int, list[KeyValue]], until: int) -> None:
         self._needs_load |= until - self.revision > _GAP_REVISIONS_MAX
         if until <= self.revision or self._needs_load:
             return
-        keyspace = self.keyspace
+        keyspace, turns = self.keyspace, CooperativeLoop(self._clock)
         for revision in sorted(one for one in changes if one <= until):
             kvs = changes.pop(revision)
-            versions = [(kv.key, _version_of(kv, sub)) for sub, kv in enumerate(kvs)]
             keyspace.skip_to(revision - 1)
-            for key, version in versions:
-                keyspace.load_event(key, version)
+            if is_large := len(kvs) > LARGE_EVENTS:
+                self._arrive_at(revision - 1)
+            changes_record = False
+            for sub, kv in enumerate(kvs):
+                if is_large:
+                    await turns.give()
+                keyspace.load_event(kv.key, _version_of(kv, sub))
+                changes_record |= kv.key == RECORD_KEY
             self.watches.notice(revision, keyspace.commit())
             self.last_change = kvs[-1]
-            if any(key == RECORD_KEY for key, _ in versions):
+            if changes_record:
                 self._connection.disconnect()  # the new connections check the record
         keyspace.skip_to(until)
         self._arrive_at(until)
-        self.watches.flush()
 
     def _arrive_at(self, revision: int) -> None:
         self.revision = revision
@@ -210,6 +216,7 @@ class Mirror:
         while self._waiting and self._waiting[0][0] <= revision:
             if not (result := heapq.heappop(self._waiting)[-1]).done():
                 result.set_result(True)
+        self.watches.flush()
 
     def _want(self, revision: int) -> None:
         self._wanted = max(self._wanted, revision)
@@ -280,14 +287,22 @@ class Mirror:
             del self._marks[:expired]
 
 
-def _collect(response: e.WatchResponse, complete: dict[int, int], changes: defaultdict[int, list[KeyValue]]) -> None:
+async def _collect(
+    response: e.WatchResponse,
+    complete: dict[int, int],
+    changes: defaultdict[int, list[KeyValue]],
+    turns: CooperativeLoop,
+) -> None:
     """Add a response's new events to ``changes``, and note its progress. etcd never splits a revision of one watch."""
-    kvs, number = [event.kv for event in response.events], response.watch_id
-    for kv in kvs:
+    events, number = response.events, response.watch_id
+    for event in events:
+        if len(events) > LARGE_EVENTS:
+            await turns.give()
+        kv = event.kv
         if kv.mod_revision > complete[number] and is_mirrored(kv.key):
             changes[kv.mod_revision].append(kv)
     for one in [number] if number in complete else complete:  # the answer to a progress request is for all watches
-        complete[one] = max(complete[one], kvs[-1].mod_revision if kvs else response.header.revision)
+        complete[one] = max(complete[one], events[-1].kv.mod_revision if events else response.header.revision)
 
 
 def _version_of(kv: KeyValue, sub: int) -> Version:

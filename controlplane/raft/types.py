@@ -259,6 +259,11 @@ class RaftHandle(Protocol):
         """
         ...
 
+    async def confirm_commits(self, *, timeout_ms: int) -> None:
+        """Like :meth:`read_barrier`, but do not wait for a large entry that is being applied. So the state may lack
+        committed entries afterwards."""
+        ...
+
     async def change_members(self, change: MemberChange, *, timeout_ms: int) -> tuple[Member, ...]:
         """Change one member, through the log (Raft dissertation 4.1: one server at a time). Any replica accepts the
         change and forwards it to the leader. Returns the members once the change is committed, and applied on this

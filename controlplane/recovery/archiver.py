@@ -33,6 +33,7 @@ from typing import Final
 from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
@@ -209,7 +210,7 @@ class Archiver:
         """Archive one segment. Return whether more entries are waiting."""
         position = self._position
         assert position is not None
-        tail = self._tail(position)
+        tail = await call_cooperatively(_SEGMENT_BYTES, self._tail, position)  # on etcd, this encodes the entries
         if tail is None:
             self._note_gap(position.index)
             position = self._position = await self._begin_anew()

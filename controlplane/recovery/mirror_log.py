@@ -7,11 +7,12 @@ entries carry no state hash, so a replay can compare only its revisions.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from controlplane.api.stored.objects import delete_op, put_op
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import in_steps
 from controlplane.base.encoding import BATCH_FORMAT_VERSION
 from controlplane.external.keys import TICK_KEYS, is_portable, own_pages
 from controlplane.external.mirror import Mirror
@@ -80,7 +81,8 @@ class MirrorLog:
             entries.append((revision, _TERM, batch := _batch_of(keyspace.events(revision))))
             if (bytes_max := bytes_max - len(batch)) <= 0:
                 break
-        return LogTail(_TERM, tuple(entries))
+        # A compaction during a pause in a large revision may have emptied later revisions.
+        return LogTail(_TERM, tuple(entries if keyspace.compact_revision <= after else entries[:1]))
 
     async def snapshot_file(self) -> AsyncIterator[bytes]:
         """Yield a snapshot with every write that was acknowledged before. Raises StatusError."""
@@ -111,9 +113,9 @@ class MirrorLog:
         return AppliedEntryNote(self._mirror.applied_at_ms(index), index, b"")
 
 
-def _batch_of(events: Iterable[KeyEvent]) -> bytes:
+def _batch_of(events: Sequence[KeyEvent]) -> bytes:
     commands, change = [], Command()
-    for key, version, _ in (event for event in events if is_portable(event.key)):
+    for key, version, _ in (event for event in in_steps(events) if is_portable(event.key)):
         if version.lease:  # the replay refuses this command if the lease exists, which does no harm
             commands.append(Command(lease_grant=e.LeaseGrantRequest(ID=version.lease, TTL=_LEASE_TTL_S)))
         if version.version:

@@ -465,10 +465,11 @@ class ObjectApi:
         """Delete the selected objects, and answer with their states before the deletion."""
         wanted = await sent_options(request, target.kind)
         page = await self._page(request, target)
-        for obj in page.objects():
+        for item in page.items:
             request[REQUEST].restart_deadline()
+            name = item.message().metadata.name
             with suppress(NotFoundError):  # another client may have deleted the object first
-                await self._deleted(request, dataclasses.replace(target, name=obj.metadata.name), wanted)
+                await self._deleted(request, dataclasses.replace(target, name=name), wanted)
         return await self._many(request, page)
 
     async def _evict(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:

@@ -96,7 +96,7 @@ class ChangeReader:
                     if response.canceled:
                         raise ApiError(Code.FAILED_PRECONDITION, f"the store refuses: {response.cancel_reason}")
                     if response.events:
-                        batch.add(response.events)
+                        await batch.add(response.events, CooperativeLoop(self._clock))
                         batch.revision = response.header.revision
                         if batch.revision >= goal or batch.is_full:
                             return
@@ -145,16 +145,23 @@ class _Batch:
         for prefix in places.prefixes:
             self._prefixes[_folder(prefix)].append((prefix, resource))
 
-    def add(self, events: Iterable[Event]) -> None:
+    async def add(self, events: Iterable[Event], turns: CooperativeLoop) -> None:
+        """Add whole revisions. If the caller is cancelled, the batch stays unchanged."""
+        found = []
+        size_bytes = 0
         for event in events:
+            await turns.give()
             kv = event.kv
             key = kv.key
             for prefix, resource in self._prefixes.get(_folder(key), ()):
                 places, newest = self.newest[resource]
                 if key.startswith(prefix) and kv.mod_revision > self.since[resource] and places.hold(key):
-                    self._objects += key not in newest
-                    self._bytes += len(kv.value)
-                    newest[key] = event
+                    found.append((newest, key, event))
+                    size_bytes += len(kv.value)
+        self._bytes += size_bytes
+        for newest, key, event in found:
+            self._objects += key not in newest
+            newest[key] = event
 
     @property
     def is_full(self) -> bool:

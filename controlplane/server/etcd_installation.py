@@ -70,6 +70,7 @@ class InstallationCopy:
         if (
             self._path is None
             or not self._mirror.revision
+            or self._mirror.keyspace.changed  # a large revision is half applied
             or (self._mirror.revision == self._looked_at and not at_once)
         ):
             return

@@ -136,8 +136,9 @@ class Keyspace:
         self._sweeping: list[KeyEvent] = []
         self._pins: WeakSet[Pin] = WeakSet()
         self._open: list[KeyEvent] = []  # events of the revision that is not committed yet
-        self._open_descents: list[int] = []  # positions in _open whose key is lower than the key before
-        self._descents: dict[int, list[int]] = {}  # the same for each large revision
+        # A run is a sequence of puts, or of deletes, in key order. These are the starts of all runs but the first.
+        self._open_run_starts: list[int] = []
+        self._run_starts: dict[int, list[int]] = {}  # for each large revision
         self._dismantled = False
         self._noted_counts: dict[tuple[KeyRange, int], int] = {}
 
@@ -204,8 +205,10 @@ class Keyspace:
         self._add_event(key, after, previous)
 
     def _add_event(self, key: bytes, version: Version, previous: Version | None) -> None:
-        if self._open and key < self._open[-1].key:
-            self._open_descents.append(len(self._open))
+        if self._open:
+            last = self._open[-1]
+            if key < last.key or (version.version == 0) != (last.version.version == 0):
+                self._open_run_starts.append(len(self._open))
         self._open.append(tuple.__new__(KeyEvent, (key, version, previous)))
 
     @property
@@ -221,8 +224,8 @@ class Keyspace:
             self._log.append(events)
             self._open = []
             if len(events) > LARGE_EVENTS:
-                self._descents[self.revision] = self._open_descents.copy()
-            self._open_descents.clear()
+                self._run_starts[self.revision] = self._open_run_starts.copy()
+            self._open_run_starts.clear()
         return events
 
     # -- reads
@@ -282,7 +285,7 @@ class Keyspace:
 
     def count_at(self, keys: KeyRange, revision: int) -> int:
         """Number of keys that existed at a past revision. This is the present number minus the later changes."""
-        has_large = len(self._open) > LARGE_EVENTS or revision < next(reversed(self._descents), 0)
+        has_large = len(self._open) > LARGE_EVENTS or revision < next(reversed(self._run_starts), 0)
         if has_large or self.revision - revision > self.count_retained(keys):  # then the keys are fewer than the events
             return sum(1 for _ in self.scan_at(keys, revision))
         since = chain.from_iterable(self.events(later) for later in range(revision + 1, self.revision + 1))
@@ -313,18 +316,15 @@ class Keyspace:
         at = revision - self._log_first
         return self._log[at] if 0 <= at < len(self._log) else ()
 
-    def spans(self, revision: int, keys: KeyRange) -> list[range] | None:
-        """The positions of the events of these keys in a large revision, or None if the revision is not large. Deletes
-        of ranges and of leases make their events in key order, so a binary search finds them."""
-        descents = self._descents.get(revision)
-        if descents is None:
-            return None
+    def spans(self, revision: int, keys: KeyRange, *, puts: bool, deletes: bool) -> list[range]:
+        """The positions of these keys' puts or deletes among the events of a large revision. A delete of a range or a
+        lease makes one run of events in key order, so a binary search finds them."""
         events, key_of = self.events(revision), itemgetter(0)
         found = []
-        for start, end in pairwise([0, *descents, len(events)]):
+        for start, end in pairwise([0, *self._run_starts[revision], len(events)]):
             first = bisect_left(events, keys.low, start, end, key=key_of)
             last = end if keys.high is None else bisect_left(events, keys.high, first, end, key=key_of)
-            if first < last:
+            if first < last and (deletes if events[first].is_delete else puts):
                 found.append(range(first, last))
         return found
 
@@ -408,7 +408,7 @@ class Keyspace:
         if 0 <= at < len(self._log):
             self._sweeping += self._log[at]
             self._log[at] = ()
-        self._descents.pop(self._swept, None)
+        self._run_starts.pop(self._swept, None)
         self._swept += 1
         events = self.events(self._swept)
         self._sweeping += events

@@ -65,6 +65,8 @@ AUTH_KINDS: Final = b"AUR"
 #: longer than their size suggests.
 _CHUNK_BYTES: Final = 128 * 1024
 _RECORD_COST_BYTES: Final = 128
+#: The cost of looking at one batch of keys, which may all be newer than the compact revision. So a chunk may be empty.
+_SEARCH_COST_BYTES: Final = 8 * 1024
 _RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
 _ORDER: Final = b"HAURLDKESCZ"
 _EVENT: Final = ord("E")
@@ -124,7 +126,7 @@ def _chunks(keyspace: Keyspace, pin: Pin, records: Iterator[bytes]) -> Iterator[
     pieces, size = [MAGIC], len(MAGIC)
     for piece in records:
         pieces.append(piece)
-        size += len(piece) + _RECORD_COST_BYTES
+        size += len(piece) + _RECORD_COST_BYTES if piece else _SEARCH_COST_BYTES
         if size >= _CHUNK_BYTES:
             chunk = b"".join(pieces)
             digest.update(chunk)
@@ -154,8 +156,10 @@ def _records(
     first, last = header.compact_revision, header.revision
     # Before the first compaction, the compact revision is 0. No key existed then, and the history is complete.
     if first > 0:
-        for version in keyspace.scan_at(EVERY_KEY, first):
-            yield _key_record(version.sub, version.frame)
+        for versions in keyspace.chunks_at(EVERY_KEY, first):
+            for version in versions:
+                yield _key_record(version.sub, version.frame)
+            yield b""
     for revision in range(first, last + 1):
         for event in keyspace.events(revision):
             yield record(b"E", kv_bytes(event.version.frame))

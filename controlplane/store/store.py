@@ -62,7 +62,7 @@ from controlplane.store.txn import (
     run_txn,
 )
 from controlplane.store.watch import Watchers
-from controlplane.store.wire import plain_put
+from controlplane.store.wire import delete_reply, plain_put
 
 #: Number of compacted events that are freed with each log entry, which takes about a millisecond.
 _SWEEP_EVENTS_PER_ENTRY: Final = 256
@@ -260,6 +260,8 @@ class Store:
         kind = command.WhichOneof("op")
         if kind == "put":
             return run_put(self._keyspace, self.leases, command.put)
+        if kind == "delete_range":
+            return delete_reply(run_delete(self._keyspace, self.leases, command.delete_range))
         return self._run(kind, command, index).SerializeToString()
 
     def _run(self, kind: str | None, command: Command, index: int) -> Reply:
@@ -267,10 +269,6 @@ class Store:
             case "txn":
                 reply = Reply()  # a long answer is made in place, because a copy could not pause
                 run_txn(self._keyspace, self.leases, command.txn, reply.txn)
-                return reply
-            case "delete_range":
-                reply = Reply()
-                run_delete(self._keyspace, self.leases, command.delete_range, reply.delete_range)
                 return reply
             case "compact":
                 return self._compact(command.compact)
@@ -328,6 +326,7 @@ class Store:
         lease = self.leases.get(id)
         if lease is None:
             raise errors.lease_not_found()
+        self.leases.ending = id
         for key in in_steps(in_order(lease.unsorted_keys)):
             self._keyspace.delete(key)
         let_others_run()  # many leases may expire in one entry
@@ -435,7 +434,7 @@ class Store:
         """Read the applied state. Raises StatusError for an empty key, an invalid sort option, or a future or compacted
         revision."""
         txn.check_range(request)
-        return run_range(self._keyspace, request, self._keyspace.revision)
+        return run_range(self._keyspace, request)
 
     def scan(self, request: e.RangeRequest) -> Scan | None:
         """Return a :class:`Scan`, which reads the range in steps, or None if the range is short. Close the scan at the

@@ -34,6 +34,7 @@ from controlplane.store.wire import (
     frame_kv,
     key_of,
     kv_bytes,
+    previous_kvs,
     put_reply,
     range_header,
     range_kvs,
@@ -93,30 +94,33 @@ def run_plain_put(keyspace: Keyspace, leases: Leases, key: bytes, value: bytes) 
     return put_reply(keyspace.revision + 1)
 
 
-def run_delete(
-    keyspace: Keyspace, leases: Leases, request: e.DeleteRangeRequest, response: e.DeleteRangeResponse
-) -> None:
-    """Apply a delete, and fill in the empty ``response``."""
-    if request.range_end:
-        while keys := keyspace.keys(key_range(request.key, request.range_end), _STEP):
-            _delete(keyspace, leases, keys, request.prev_kv, response)
-            let_others_run()
-    else:
-        _delete(keyspace, leases, [request.key], request.prev_kv, response)
+def run_delete(keyspace: Keyspace, leases: Leases, request: e.DeleteRangeRequest) -> list[bytes]:
+    """Apply a delete. Returns the serialized DeleteRangeResponse in pieces."""
+    count, pieces = keyspace.key_count, list[bytes]()
+    while keys := _next_to_delete(keyspace, request):
+        for step in steps_of(keys):
+            frames = [_delete(keyspace, leases, key) for key in step]
+            if request.prev_kv:
+                pieces.append(previous_kvs(frames))
+        let_others_run()
+    response = e.DeleteRangeResponse(deleted=count - keyspace.key_count)
     response.header.revision = _revision(keyspace)
+    return [response.SerializeToString(), *pieces]
 
 
-def _delete(
-    keyspace: Keyspace, leases: Leases, keys: list[bytes], prev_kv: bool, response: e.DeleteRangeResponse
-) -> None:
-    count = keyspace.key_count
-    for key in in_steps(keys):
-        before = keyspace.delete(key)
-        if before is not None and before.lease:
-            leases.move(key, before.lease, 0)
-        if before is not None and prev_kv:
-            response.prev_kvs.add().ParseFromString(kv_bytes(before.frame))
-    response.deleted += count - keyspace.key_count
+def _next_to_delete(keyspace: Keyspace, request: e.DeleteRangeRequest) -> list[bytes]:
+    if request.range_end:
+        return keyspace.keys(key_range(request.key, request.range_end), _STEP)
+    return [] if keyspace.get(request.key) is None else [request.key]
+
+
+def _delete(keyspace: Keyspace, leases: Leases, key: bytes) -> bytes:
+    """Delete a key that exists, and return the frame of its last version."""
+    before = keyspace.delete(key)
+    assert before is not None
+    if before.lease:
+        leases.move(key, before.lease, 0)
+    return before.frame
 
 
 def _check_put(keyspace: Keyspace, leases: Leases, request: e.PutRequest) -> None:
@@ -195,7 +199,7 @@ def _execute(keyspace: Keyspace, leases: Leases, branch: _Branch, response: e.Tx
         answer = answers.add()
         match kind:
             case "request_range":
-                run_range(keyspace, op, response=answer.response_range)
+                run_range(keyspace, op, _revision(keyspace), answer.response_range)
                 let_others_run()
             case "request_put":
                 before = _put(keyspace, leases, op)
@@ -203,7 +207,9 @@ def _execute(keyspace: Keyspace, leases: Leases, branch: _Branch, response: e.Tx
                     answer.response_put.prev_kv.ParseFromString(kv_bytes(before.frame))
                 answer.response_put.header.revision = keyspace.revision + 1
             case "request_delete_range":
-                run_delete(keyspace, leases, op, answer.response_delete_range)
+                for piece in run_delete(keyspace, leases, op):
+                    answer.response_delete_range.MergeFromString(piece)
+                    let_others_run()
             case "request_txn":
                 _execute(keyspace, leases, op, answer.response_txn)
                 let_others_run()
@@ -256,17 +262,16 @@ def _order(left: int, right: int) -> int:
 def run_range(
     keyspace: Keyspace, request: e.RangeRequest, now: int = 0, response: e.RangeResponse | None = None
 ) -> e.RangeResponse:
-    """Read a range. The response header has the current revision, or that of the open transaction if it has written
-    something. ``now`` is the revision to use as the current one, if it is not 0. An empty ``response`` is filled in.
+    """Read a range. ``now`` is the revision to use as the current one; 0 means the newest committed one. An empty
+    ``response`` is filled in.
 
     Raises:
         StatusError: OutOfRange, for a future or compacted revision.
     """
     check_revision(keyspace, request.revision, now)
-    newest = keyspace.revision + 1 if keyspace.changed else keyspace.revision
-    current = now or newest
+    current = now or keyspace.revision
     revision = revision_read(request, current)
-    if revision == newest:
+    if revision == _revision(keyspace):
         revision = 0
     if not request.range_end:
         version = keyspace.get(request.key, revision)

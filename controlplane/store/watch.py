@@ -5,13 +5,15 @@ watcher has not read, the watcher gets a CompactedError.
 
 ``Watcher._from`` is the first revision that may have unread events. None means that there are none. A write does not
 look at every watcher. Watchers of single keys are found in a dictionary, and watchers of prefixes by the distinct
-lengths of the prefixes. Only watchers of other ranges are checked one by one.
+lengths of the prefixes. Only watchers of other ranges are checked one by one. A large revision wakes all
+watchers instead, and each searches it for its own keys.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
 
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -30,9 +32,41 @@ _STRETCHES_MAX = 256
 #: Number of event messages that are kept for other watchers of the same event, and the size of the largest one.
 _SHARED_EVENTS_MAX = 256
 _SHARED_BYTES_MAX = 16 * 1024
+#: A revision with more bytes for one watcher is delivered as a :class:`LargeRevision`, in pieces of about this size.
+_LARGE_BYTES = 4 << 20
+_PIECE_BYTES = 16 * 1024
 
 #: (revision, position among its changes)
 _Place = tuple[int, int]
+
+
+class LargeRevision:
+    """One watcher's share of a revision that is too large to be encoded without a pause."""
+
+    def __init__(self, events: Iterable[KeyEvent], *, with_previous: bool) -> None:
+        self._events = events
+        self._with_previous = with_previous
+        #: Number of events in the pieces that were made.
+        self.count = 0
+
+    def pieces(self) -> Iterator[bytes]:
+        """Encode the ``events`` of one WatchResponse in short steps."""
+        encoded: list[bytes] = []
+        size_bytes = 0
+        for event in self._events:
+            encoded.append(_encoded(event, self._with_previous))
+            self.count += 1
+            size_bytes += len(encoded[-1])
+            if size_bytes >= _PIECE_BYTES:
+                yield wire.watch_events(encoded)
+                encoded = []
+                size_bytes = 0
+        yield wire.watch_events(encoded)
+
+
+def _encoded(event: KeyEvent, with_previous: bool) -> bytes:
+    previous = event.previous.frame if with_previous and event.previous is not None else b""
+    return wire.event(event.version.frame, previous, is_delete=event.is_delete)
 
 
 class Watcher:
@@ -73,11 +107,11 @@ class Watcher:
         """All events of this watch up to this revision have been polled."""
         return self._hub.keyspace.revision if self._from is None else self._from - 1
 
-    def poll(self, max_events: int, max_bytes: int = 1 << 62) -> list[tuple[int, list[kv_pb2.Event]]]:
+    def poll(self, max_events: int, max_bytes: int = 1 << 62) -> list[tuple[int, list[kv_pb2.Event]]] | LargeRevision:
         """Return the next events in order, grouped by revision. A revision is never split, so the result may exceed the
         limits if one transaction made more events. The result may be empty although the watcher is not synced, because
         each poll looks at a limited part of the history. Watchers share the message of an event, so the messages must
-        not be changed.
+        not be changed. A revision with very many events or bytes comes alone, as a :class:`LargeRevision`.
 
         Raises:
             CompactedError: compaction removed events that this watcher had not read.
@@ -93,19 +127,37 @@ class Watcher:
         revisions, after = self._hub.stretch(self.keys, self._from, max_events)
         found = size_bytes = 0
         for revision in revisions:
-            wanted = [event for event in keyspace.events(revision) if self.wants(event)]
+            events = keyspace.events(revision)
+            wanted = self._wanted(revision, events)
             if not wanted:
                 continue
             size_bytes += sum([len(event.version.frame) for event in wanted])
             if self._prev_kv:
                 size_bytes += sum([len(event.previous.frame) for event in wanted if event.previous is not None])
-            if batch and (found >= max_events or size_bytes > max_bytes):
+            is_large = len(wanted) > LARGE_EVENTS or size_bytes > _LARGE_BYTES
+            if batch and (is_large or found >= max_events or size_bytes > max_bytes):
                 after = revision
                 break
+            if is_large:
+                self._from = revision + 1 if revision < current else None
+                with_previous = self._prev_kv and revision > keyspace.compact_revision
+                return LargeRevision(self._all_wanted(revision, events), with_previous=with_previous)
             batch.append((revision, [self._message(event, revision) for event in wanted]))
             found += len(wanted)
         self._from = after if after <= current else None
         return batch
+
+    def _wanted(self, revision: int, events: tuple[KeyEvent, ...]) -> list[KeyEvent]:
+        """This watcher's events of a revision. Of very many, it returns only enough to show that."""
+        if len(events) <= LARGE_EVENTS:
+            return [event for event in events if self.wants(event)]
+        return list(islice(self._all_wanted(revision, events), LARGE_EVENTS + 1))
+
+    def _all_wanted(self, revision: int, events: tuple[KeyEvent, ...]) -> Iterator[KeyEvent]:
+        if len(events) <= LARGE_EVENTS:
+            return filter(self.wants, events)
+        spans = self._hub.keyspace.spans(revision, self.keys, puts=not self.no_put, deletes=not self.no_delete)
+        return chain.from_iterable([map(events.__getitem__, span) for span in spans])
 
     def cancel(self) -> None:
         """Stop the watch. It gets no more events and is not woken any more."""
@@ -273,7 +325,8 @@ class Watchers:
         end = min(end, first + _SCAN_REVISIONS_MAX)
         found, looked = self._stretches.pop((keys, first), ([], first))
         for revision in range(looked, end):
-            if any(event.key in keys for event in keyspace.events(revision)):
+            events = keyspace.events(revision)
+            if len(events) > LARGE_EVENTS or any(event.key in keys for event in events):
                 found.append(revision)
         if len(self._stretches) >= _STRETCHES_MAX:
             self._stretches.clear()
@@ -287,8 +340,7 @@ class Watchers:
         message = known.get(place)
         if message is not None:
             return message
-        previous = event.previous.frame if with_previous and event.previous is not None else b""
-        data = wire.event(event.version.frame, previous, is_delete=event.is_delete)
+        data = _encoded(event, with_previous)
         message = kv_pb2.Event.FromString(data)
         if len(data) <= _SHARED_BYTES_MAX:
             if len(known) >= _SHARED_EVENTS_MAX:

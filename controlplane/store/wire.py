@@ -141,6 +141,16 @@ def put_reply(revision: int, previous: bytes = b"") -> bytes:
     return b"".join((b"\x52", varint(len(header) + len(previous)), header, previous))
 
 
+def previous_kvs(frames: Iterable[bytes]) -> bytes:
+    """Encode the ``prev_kvs`` of a DeleteRangeResponse."""
+    return b"".join([b"\x1a" + frame[1:] for frame in frames])
+
+
+def delete_reply(pieces: list[bytes]) -> bytes:
+    """Encode Reply(delete_range=...) from the pieces of the serialized response."""
+    return b"".join([b"\x5a", varint(sum(map(len, pieces))), *pieces])
+
+
 # -- answers to ranges and watches
 
 
@@ -158,6 +168,11 @@ def range_kvs(frames: Iterable[bytes], *, keys_only: bool) -> bytes:
 def range_totals(count: int, *, more: bool) -> bytes:
     """Encode the ``more`` and ``count`` of a RangeResponse."""
     return (b"\x18\x01" if more else b"") + (b"\x20" + varint(count) if count else b"")
+
+
+def watch_events(events: Iterable[bytes]) -> bytes:
+    """Encode the ``events`` of a WatchResponse."""
+    return b"".join([b"\x5a%b%b" % (varint(len(one)), one) for one in events])
 
 
 def event(frame: bytes, previous: bytes, *, is_delete: bool) -> bytes:

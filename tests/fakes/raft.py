@@ -165,6 +165,9 @@ class FakeRaft:
         self._catch_up()
         return self.machine.applied_index
 
+    async def confirm_commits(self, *, timeout_ms: int) -> None:
+        await self.read_barrier(timeout_ms=timeout_ms)
+
     async def change_members(self, change: MemberChange, *, timeout_ms: int) -> tuple[Member, ...]:
         """Change the member list. Added members exist only in this list, and nothing is replicated to them."""
         paper, members = self._shared.paper, {m.id: m for m in self.status().members}

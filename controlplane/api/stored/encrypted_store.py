@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from controlplane.api.stored.storage import ClosedError, closed_value, is_closed
 from controlplane.base.clock import SystemClock
-from controlplane.base.cooperative import CooperativeLoop
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, in_steps
 from controlplane.base.errors import Code, StatusError
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
@@ -22,6 +22,9 @@ if TYPE_CHECKING:  # a manager does not need cryptography, which takes 7 MB
     from controlplane.api.stored.encryption_at_rest import Encryption
 
 __all__ = ["EncryptedStore", "open_values"]
+
+#: Opening the values of an event takes as long as handling this many bytes of an object.
+_EVENT_BYTES = 64
 
 
 def open_values(encryption: Encryption, kvs: Iterable[KeyValue]) -> bool:
@@ -122,8 +125,9 @@ class EncryptedStore:
         async for response in responses:
             opened = e.WatchResponse()
             opened.CopyFrom(response)  # other watches get the same response object
-            values = [kv for event in opened.events for kv in (event.kv, event.prev_kv) if kv.value]
-            yield opened if open_values(self._encryption, values) else response
+            values = (kv for event in in_steps(opened.events) for kv in (event.kv, event.prev_kv))
+            size_bytes = _EVENT_BYTES * len(opened.events)
+            yield opened if await call_cooperatively(size_bytes, open_values, self._encryption, values) else response
 
     def _seal(self, put: e.PutRequest) -> None:
         if is_closed(put.value):  # a caller that copies values unchanged would destroy the original

@@ -112,10 +112,10 @@ class ObjectKeys:
     def changes(self, events: Iterable[Event]) -> Iterator[Event]:
         """Convert store events to changes of these objects. ``events`` must contain whole revisions. Events of other
         keys are dropped. The two events of a move become one change of an existing object."""
-        events = [event for event in events if self.hold(event.kv.key)]
         if not self.both:
-            yield from events
+            yield from (event for event in events if self.hold(event.kv.key))
             return
+        events = [event for event in events if self.hold(event.kv.key)]
         left = {self._which(event): event for event in events if event.type == Event.DELETE and self._is_old(event)}
         came = {self._which(event) for event in events if event.type == Event.PUT and not self._is_old(event)}
         for event in events:

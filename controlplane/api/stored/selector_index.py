@@ -206,8 +206,8 @@ class _Index:
                         revision, self._revision = self._revision, 0
                         for event in response.events:
                             revision = event.kv.mod_revision
+                            await turns.give()
                             if event.kv.key.startswith(self._prefix):
-                                await turns.give()
                                 self._apply(event)
                         self._revision = revision
                         if revision >= newest or response.canceled:

@@ -108,20 +108,22 @@ class _SharedWatch:
         try:
             async with self._kv.watch(self._places.watch_request(self.revision)) as responses:
                 async for response in responses:
-                    # Without the previous state, which may be compacted, the previous terms of an object are unknown.
-                    if response.canceled or not all(map(_has_history, response.events)):
+                    if response.canceled or not await self._pass_on(response.events, _progress(response)):
                         return
-                    await self._pass_on(list(self._places.changes(response.events)), _progress(response))
                     if not (response.events or response.created) or self._clock.monotonic() >= self._bookmark_at_s:
                         self._offer_bookmarks()
         except StatusError as error:
             log.debug("event=shared_watch_ended resource=%s reason=%s", self._places.kind.resource, error)
 
-    async def _pass_on(self, events: Sequence[Event], revision: int) -> None:
+    async def _pass_on(self, events: Sequence[Event], revision: int) -> bool:
+        """Give the events to their readers. Returns False, and gives them none, if a previous state is compacted,
+        because the previous terms of that object are unknown."""
         self._passing = max(self.revision, revision)
         turns = CooperativeLoop(self._clock)
         by_term: dict[Term | None, list[ObjectChange]] = {}
-        for event in events:
+        for event in self._places.changes(events):
+            if not _has_history(event):
+                return False
             if len(events) > 1:
                 await turns.give()
             change = await call_cooperatively(len(event.kv.value), ObjectChange, self._places.kind, event)
@@ -142,6 +144,7 @@ class _SharedWatch:
                     self._wake(reader, work_us * min(len(changes), 8))
                     work_us = _READER_US
         self.revision = self._passing
+        return True
 
     def _offer_bookmarks(self) -> None:
         self._bookmark_at_s = self._clock.monotonic() + _BOOKMARK_S

@@ -104,7 +104,8 @@ _YIELD_BYTES = SEND_AHEAD_BYTES
 class CallContext(grpc.aio.ServicerContext[Any, Any]):
     """The context of a call. It behaves as the documentation of grpc.aio says, but never compresses a response."""
 
-    #: A unary handler may return a serialized response, as bytes or as a list of pieces.
+    #: A unary handler may return a serialized response, as bytes or as a list of pieces. :meth:`write` takes such a
+    #: list, too.
     takes_pieces = True
 
     def __init__(
@@ -141,6 +142,10 @@ class CallContext(grpc.aio.ServicerContext[Any, Any]):
         stream = self._stream
         if stream.closed:
             raise asyncio.CancelledError
+        if isinstance(message, list):
+            stream.send_pieces(message)
+            await stream.drained()
+            return
         payload = message if self._serialize is None else self._serialize(message)
         stream.send(payload)
         if stream.queued > SEND_AHEAD_BYTES:
