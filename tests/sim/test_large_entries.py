@@ -6,9 +6,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from greenlet import greenlet
 
 from controlplane.base.cooperative import let_others_run
 from controlplane.pb.etcd import rpc_pb2 as e
+from controlplane.store.store import Store
+from tests.sim.checks import CheckedStore
 from tests.sim.node import SimNode
 from tests.sim.options import Options
 from tests.sim.stage import Stage
@@ -19,12 +22,30 @@ _KEYS = 120
 _ALL = {"key": b"big", "range_end": b"bih"}
 
 
+def _teach_the_model_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients may read a write before the end of its entry. So the model learns each entry from a copy of the store
+    that applies it without a pause. The checks then compare the replies of both ways."""
+    apply, known = CheckedStore.apply, set[int]()
+
+    def twice(self: Any, index: int, term: int, proposals: Any, batch_format: int) -> list[bytes]:
+        if proposals and index not in known:
+            known.add(index)
+            copy = Store(cluster_id=1)
+            copy.restore(greenlet(list).switch(self.store.snapshot()))  # nothing pauses in another greenlet
+            replies = greenlet(copy.apply).switch(index, term, proposals, batch_format)
+            self._checks.applied(self._name, index, term, proposals, replies, self._now())
+        return apply(self, index, term, proposals, batch_format)
+
+    monkeypatch.setattr(CheckedStore, "apply", twice)
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_all_invariants_hold_under_random_faults_with_tiny_slices(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     shrink_slices(monkeypatch, large_events=1)
+    _teach_the_model_first(monkeypatch)
     monkeypatch.setattr("tests.sim.loop._ROUND_S", 0.0002)
     faults = frozenset({"crash", "power", "cut", "compact"})
-    options = Options(faults=faults, readers=2, lease_clients=2, compared=True, snapshot_entries=20)
+    options = Options(faults=faults, readers=2, lease_clients=2, compared=True, snapshot_entries=20, faults_s=3.0)
     assert World(seed, options=options).run().acked > 0
 
 
@@ -124,6 +145,9 @@ def test_a_snapshot_from_the_leader_replaces_a_half_applied_entry(monkeypatch: p
         stage.until(lambda: not leader.machine.store.is_mid_entry)
         stage.fill(20, leader)
         monkeypatch.setattr("controlplane.store.store.let_others_run", pause_forever)
+        for pair in stage.net.pairs:
+            if slow.name in pair:
+                stage.net.break_link(*pair)  # the entries that wait in the network are lost
         stage.heal()
         installs = stage.checks.installs
         assert slow.machine.store.is_mid_entry
