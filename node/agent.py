@@ -159,7 +159,13 @@ class Agent:
         pauses = PausedContainers()
         self._prober = PatientProber(self.runtime, pauses, clock, self._network.gate)
         self.session = AgentSession(
-            config.endpoints, self, clock=clock, rand=rand, credentials=self._tls, discover=config.discover
+            config.endpoints,
+            self,
+            clock=clock,
+            rand=rand,
+            credentials=self._tls,
+            discover=config.discover,
+            pool=self._client.pool,
         )
         self._names = PodNames(
             self._layout, self._network.resolver, services=self._network.known_services, own_network=self._images
@@ -356,8 +362,6 @@ class Agent:
         self._server.identity = IdentifyResponse(
             node_name=self._config.name, boot_id=self._boot_id, cluster_id=welcome.cluster_id
         )
-        if self._config.discover:
-            self._client.pool.add(welcome.endpoints)
         if welcome.pod_cidr:
             try:
                 self._network.assign(welcome.pod_cidr, welcome.service_cidr)

@@ -16,6 +16,7 @@ from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.pki import Authority
 from controlplane.base.rand import SystemRand
+from controlplane.client.endpoints import EndpointPool
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Hello, PodStatusReport, Welcome
 from node.link.session import AgentSession
@@ -48,9 +49,15 @@ class SimulatedAgent:
         has_joined: is set when a session opens.
     """
 
-    def __init__(self, name: str, endpoints: Sequence[str], credentials: grpc.ChannelCredentials | None) -> None:
+    def __init__(
+        self,
+        name: str,
+        endpoints: Sequence[str],
+        credentials: grpc.ChannelCredentials | None,
+        pool: EndpointPool | None = None,
+    ) -> None:
         self.name = name
-        self.session = AgentSession(endpoints, self, clock=CLOCK, rand=RAND, credentials=credentials)
+        self.session = AgentSession(endpoints, self, clock=CLOCK, rand=RAND, credentials=credentials, pool=pool)
         self.has_joined = asyncio.Event()
         self._range = IPv4Network(_ADDRESS)
         #: The address of each running pod, by its uid.

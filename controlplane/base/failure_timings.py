@@ -38,7 +38,7 @@ RAFT_ELECTION_MAX_MS: Final = 1000
 
 #: The interval of heartbeats in a cluster of up to 100 nodes. See :func:`heartbeat_interval_s`.
 NODE_HEARTBEAT_S: Final = 0.5
-#: An agent leaves a replica that has not answered a heartbeat for this long.
+#: An agent looks for another replica if its own has not answered a heartbeat for this long.
 REPLICA_SILENT_S: Final = 1.0
 #: A node is Suspect after the first time without a heartbeat, and dead after the second one as a Suspect.
 NODE_SUSPECT_S: Final = 2.5
@@ -81,8 +81,7 @@ def heartbeat_interval_s(nodes: int) -> float:
 
 
 def ping_interval_s(heartbeat_s: float) -> float:
-    """Return the interval of the pings on the connection of a node's view. It has few values, because each change needs
-    a new connection."""
+    """Return the interval of the pings on the connection of a node's view."""
     return next((one for one in (REPLICA_SILENT_S, 4.0) if heartbeat_s <= one), LEASE_RENEWAL_S)
 
 

@@ -194,9 +194,11 @@ class EndpointPool:
     def watching(self, endpoint: str, call: grpc.aio.Call) -> Iterator[None]:
         """Cancel a stream once its replica is silent and another one answers, or if there is no other one. A read in
         the block then raises AioRpcError with UNAVAILABLE."""
+        is_outdone = asyncio.Event()
 
         async def watch() -> None:
             await self._until_outdone(endpoint)
+            is_outdone.set()
             call.cancel()
 
         watcher = asyncio.create_task(watch())
@@ -205,7 +207,7 @@ class EndpointPool:
             yield
         except asyncio.CancelledError:
             task = asyncio.current_task()
-            if not watcher.done() or watcher.cancelled() or task is None or task.cancelling():
+            if not is_outdone.is_set() or task is None or task.cancelling():
                 raise
             metadata = grpc.aio.Metadata()
             text = f"{endpoint} does not answer"
@@ -250,16 +252,6 @@ class EndpointPool:
                     continue
             self.heard(endpoint)
             return
-
-    def reconnect(self, options: ChannelOptions) -> None:
-        """Use new channels with other options. The old ones close when their calls have ended, so they must have no
-        open watch."""
-        self.options = options
-        for channel in self._channels.values():
-            closing = asyncio.create_task(channel.close(_GRACE_S))
-            self._closing[closing] = channel
-            closing.add_done_callback(self._closing.pop)
-        self._channels.clear()
 
     async def close(self) -> None:
         """Close all channels. Calls in flight are cancelled."""

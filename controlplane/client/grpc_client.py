@@ -18,7 +18,7 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import metrics
-from controlplane.client.endpoints import EndpointPool
+from controlplane.client.endpoints import PATIENT_CHANNEL_OPTIONS, EndpointPool
 from controlplane.client.interface import UnavailableError
 from controlplane.client.retry import AttemptTimeout, RetryBudget, log_index_in, retry_unavailable
 from controlplane.client.status import to_api_error
@@ -66,7 +66,9 @@ class GrpcClient(TypedClient):
         first: str | None = None,
     ) -> None:
         rand = rand or SystemRand()
-        self.pool = EndpointPool(endpoints, rand=rand, credentials=credentials, first=first, clock=clock)
+        self.pool = EndpointPool(
+            endpoints, rand=rand, options=PATIENT_CHANNEL_OPTIONS, credentials=credentials, first=first, clock=clock
+        )
         self._remote = _RemoteCalls(
             self.pool,
             timeout_s=timeout_ms / 1000,

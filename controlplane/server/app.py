@@ -338,6 +338,7 @@ class App:
                 heartbeat_interval_ms=self._config.node_heartbeat_ms or SessionConfig().heartbeat_interval_ms,
                 adapts_heartbeats=self._config.node_heartbeat_ms is None,
                 isolation_ms=self.backend.isolation_ms,
+                leader_needs_majority=isinstance(self.backend, EmbeddedBackend),
             ),
             clock=self._clock,
             rand=self._rand,

@@ -13,7 +13,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import replace
 from itertools import count
 from typing import Any, Final
 
@@ -192,10 +191,8 @@ class NodeView:
                 self._is_stale.clear()
             parts, is_first, self._trusts_versions = [], False, True
             self.delay_s, self._heartbeat_s = message.delay_ms / 1000, message.heartbeat_ms / 1000
-            ping_ms = round(1000 * ping_interval_s(self._heartbeat_s))
-            if pool is not None and pool.options.keepalive_time_ms != ping_ms:
-                pool.reconnect(replace(pool.options, keepalive_time_ms=ping_ms, keepalive_timeout_ms=ping_ms))
-                return
+            if pool is not None:
+                pool.ping_s = ping_interval_s(self._heartbeat_s)
 
     def _apply(self, parts: Collection[TopicUpdate]) -> None:
         applied = []
@@ -237,7 +234,8 @@ class NodeView:
             endpoint, pause_s, self._has_answer = pool.current, 0.0, False
             call = ViewsStub(pool.channel(endpoint)).Follow(self._request())
             try:
-                await run_until_first(self._receive(call, pool), self._leave_if_stale(pool, endpoint))
+                with pool.watching(endpoint, call):
+                    await run_until_first(self._receive(call, pool), self._leave_if_stale(pool, endpoint))
             except TopicMismatchError as error:
                 log.info("event=view_read_again reason=%r", str(error))
                 self._trusts_versions = False

@@ -55,8 +55,8 @@ class BusyAgent(SimulatedAgent):
     """Simulates one agent with all its requests."""
 
     def __init__(self, name: str, endpoints: Sequence[str], credentials: grpc.ChannelCredentials | None) -> None:
-        super().__init__(name, endpoints, credentials)
         self._client = GrpcClient(endpoints, field_manager="kubelet", credentials=credentials, clock=CLOCK, rand=RAND)
+        super().__init__(name, endpoints, credentials, self._client.pool)
         self.view = NodeView(self._client, name, [*KINDS.values(), NETWORK_POLICIES], clock=CLOCK, rand=RAND)
         self.view.topics.update((resource, _DiscardedTopic(resource, self.view)) for resource in KINDS)
         self._events = EventRecorder(self._client, "kubelet", host=name, clock=CLOCK, rand=RAND)

@@ -277,11 +277,11 @@ async def test_a_node_leaves_its_own_watches_when_the_replicas_are_upgraded(rig:
 async def test_a_node_of_a_large_cluster_pings_less_often(rig: ViewRig, monkeypatch: pytest.MonkeyPatch) -> None:
     view = rig.follow("node", [Service])
     await pass_marker(rig, view, "small")
-    assert rig.clients[0].pool.options.keepalive_time_ms == 1_000
+    assert rig.clients[0].pool.ping_s == 1
     monkeypatch.setattr("controlplane.views.publisher.heartbeat_interval_s", lambda _nodes: 10.0)
     for name in ("large", "still"):
         await pass_marker(rig, view, name)
-    assert rig.clients[0].pool.options.keepalive_time_ms == 10_000
+    assert rig.clients[0].pool.ping_s == 10
 
 
 async def test_a_node_that_arrives_during_an_update_waits_for_the_policies_that_it_may_know(rig: ViewRig) -> None:
