@@ -65,6 +65,7 @@ class NodeView:
         revisions: those of the last update, which another replica must have reached.
         lineage: returns the lineage that a cluster must have to change this view. Empty: any.
         delay_s: the time for which replicas combine changes. Other nodes may get a change so much later.
+        new_topic: creates the topic with a name.
     """
 
     def __init__(self, client: ApiClient, name: str, kinds: Collection[Any], *, clock: Clock, rand: Rand) -> None:
@@ -77,6 +78,7 @@ class NodeView:
         self.listeners: list[Callable[[list[TopicUpdate]], None]] = []
         self.lineage: Callable[[], str] = str
         self.delay_s = 0.0
+        self.new_topic: Callable[[str], Topic] = Topic
         self.synced = asyncio.Event()
         self._heartbeat_s = NODE_HEARTBEAT_S
         self.revisions: dict[str, int] = {}
@@ -201,7 +203,7 @@ class NodeView:
                 if part.is_dropped:
                     self.topics.pop(part.name, None)
                 else:
-                    topic = self.topics.setdefault(part.name, Topic(part.name))
+                    topic = self.topics.setdefault(part.name, self.new_topic(part.name))
                     self._store(topic, topic.apply(part))
                 applied.append(part)
             self.synced.set()

@@ -36,7 +36,7 @@ _RETRY_S: Final = 2.0
 
 
 class _DiscardedTopic(Topic):
-    """A topic that all nodes share. It keeps only its position, because one machine cannot hold thousands of copies."""
+    """A topic that many nodes share. It keeps only its position, because one machine cannot hold thousands of copies."""
 
     def __init__(self, name: str, view: NodeView) -> None:
         super().__init__(name)
@@ -58,7 +58,7 @@ class BusyAgent(SimulatedAgent):
         self._client = GrpcClient(endpoints, field_manager="kubelet", credentials=credentials, clock=CLOCK, rand=RAND)
         super().__init__(name, endpoints, credentials, self._client.pool)
         self.view = NodeView(self._client, name, [*KINDS.values(), NETWORK_POLICIES], clock=CLOCK, rand=RAND)
-        self.view.topics.update((resource, _DiscardedTopic(resource, self.view)) for resource in KINDS)
+        self.view.new_topic = self._new_topic
         self._events = EventRecorder(self._client, "kubelet", host=name, clock=CLOCK, rand=RAND)
         self._sources = PodObjects(self.view, self._client, CLOCK)
         self._api = ApiVariables(self._client, CLOCK, lambda: self.session.connected)
@@ -75,6 +75,10 @@ class BusyAgent(SimulatedAgent):
             await asyncio.wait([self._tasks.create_task(one) for one in parts], return_when=asyncio.FIRST_COMPLETED)
             # The group would ignore a part that ends because gRPC has cancelled its call.
             raise RuntimeError(f"a task of the simulated agent {self.name} has ended")
+
+    def _new_topic(self, name: str) -> Topic:
+        """Discard the topics that grow with the cluster: the shared kinds, and the peers of NetworkPolicies."""
+        return _DiscardedTopic(name, self.view) if name in KINDS or name.startswith("peers ") else Topic(name)
 
     def start(self, pod: Pod) -> None:
         if pod.status.phase == "Running":
