@@ -49,7 +49,7 @@ Handler = Callable[[ObjT | None, ObjT | None], None]
 #: Returns the index keys of an object. An object without keys is not in the index.
 IndexFn = Callable[[ObjT], Iterable[str]]
 #: A large cluster has so many objects of these kinds that decoded ones would take most of the memory.
-_ENCODED_KINDS: Final = (Pod, Event)
+_ENCODED_KINDS: Final[tuple[Any, ...]] = (Pod, Event)
 
 
 def namespaced_name(obj: Any) -> Key:
@@ -87,7 +87,7 @@ class Informer(Generic[ObjT]):
         self._field_selector = field_selector
         self._clock = clock
         self._backoff = Backoff(rand, base_s=backoff_base_s, cap_s=backoff_cap_s)
-        self._objects = self._new_mapping()
+        self._objects: MutableMapping[Key, ObjT] = self._new_mapping()
         self._index_fns: dict[str, IndexFn[ObjT]] = {}
         self._indexes: dict[str, dict[str, dict[Key, None]]] = {}
         self._handlers: list[Handler[ObjT]] = []
@@ -233,7 +233,7 @@ class Informer(Generic[ObjT]):
 
     async def relist(self) -> None:
         """Replace the cache with a new list. Raises ApiError."""
-        fresh = self._new_mapping()
+        fresh: MutableMapping[Key, ObjT] = self._new_mapping()
         token = ""
         while True:
             page = await self._client.list(

@@ -18,6 +18,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import HeldTopic, TopicUpdate
 from controlplane.views.contents import KINDS
 from controlplane.views.node_view import NodeView
@@ -36,7 +37,7 @@ _RETRY_S: Final = 2.0
 
 
 class _DiscardedTopic(Topic):
-    """A topic that many nodes share. It keeps only its position, because one machine cannot hold thousands of copies."""
+    """A topic that many nodes share. It keeps only its position, because thousands of copies would not fit."""
 
     def __init__(self, name: str, view: NodeView) -> None:
         super().__init__(name)
@@ -113,7 +114,7 @@ class BusyAgent(SimulatedAgent):
 
     def _mark_started(self, pod: Pod) -> None:
         meta = pod.metadata
-        part = Pod(metadata={"namespace": meta.namespace, "name": meta.name, "uid": meta.uid})
+        part = Pod(metadata=ObjectMeta(namespace=meta.namespace, name=meta.name, uid=meta.uid))
         part.spec.serviceAccountName = pod.spec.serviceAccountName
         part.spec.volumes.extend(pod.spec.volumes)
         self._started[meta.uid] = part.SerializeToString()

@@ -58,7 +58,9 @@ class ReadyPods:
     def __init__(self, pods: int, prefix: str = _PREFIX) -> None:
         self.surplus: set[str] = set()
         self.lost: set[str] = set()
-        self._wanted = {one["metadata"]["name"]: one["spec"]["replicas"] for one in deployments(pods, prefix)}
+        self._wanted: dict[str, int] = {
+            one["metadata"]["name"]: one["spec"]["replicas"] for one in deployments(pods, prefix)
+        }
         self._living: defaultdict[str, set[str]] = defaultdict(set)
         self._ready: defaultdict[str, set[str]] = defaultdict(set)
 
