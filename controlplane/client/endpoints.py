@@ -15,7 +15,7 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 import grpc
 
@@ -86,7 +86,8 @@ def parse_endpoints(text: str) -> list[str]:
 _ENDPOINTS_MAX = 64
 #: The time that calls get to end after their channel was replaced. It is longer than their timeout.
 _GRACE_S = 60.0
-#: The longest silence of a replica after which a stream looks for another one.
+#: The longest silence of a replica after which a stream asks another one. Each further replica is asked this much
+#: later, because a question may cost a handshake.
 _SILENCE_MAX_S: Final = 8.0
 _HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 
@@ -202,7 +203,11 @@ class EndpointPool:
             call.cancel()
 
         watcher = asyncio.create_task(watch())
-        call.add_done_callback(lambda _: watcher.cancel())
+
+        def stop_watching(_call: object) -> None:
+            watcher.cancel()
+
+        call.add_done_callback(stop_watching)
         try:
             yield
         except asyncio.CancelledError:
@@ -233,19 +238,22 @@ class EndpointPool:
                     if self.channel(endpoint).get_state() is grpc.ChannelConnectivity.READY:
                         self.renew(endpoint)  # the address may be that of a load balancer
                 elif not own.done():
-                    others = (self._ping(one) for one in self._endpoints if one != endpoint)
-                    await run_until_first(asyncio.wait({own}), *others)
+                    others = [one for one in self._endpoints if one != endpoint]
+                    pings = (self._ping(one, number * _SILENCE_MAX_S) for number, one in enumerate(others))
+                    await run_until_first(asyncio.wait({own}), *pings)
                 if self._heard_s.get(endpoint, -math.inf) < began_s:
                     return
                 self._patience.answered(clock.monotonic() - began_s, clock.monotonic())
             finally:
                 own.cancel()
 
-    async def _ping(self, endpoint: str) -> None:
+    async def _ping(self, endpoint: str, after_s: float = 0.0) -> None:
         """Return when a replica has answered, even if only with an error."""
+        await self._clock.sleep(after_s)
         while True:
             try:
-                await self.channel(endpoint).unary_unary(_HEALTH_CHECK)(b"")
+                check: Any = self.channel(endpoint).unary_unary(_HEALTH_CHECK)
+                await check(b"")
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.UNAVAILABLE:
                     await self._clock.sleep(self.ping_s)

@@ -29,6 +29,8 @@ log = logging.getLogger("quarterdeck.session")
 #: The longest wait before the next replica gets an attempt. After a partition, the agent must be back within the five
 #: seconds that the leader gives it.
 _WAIT_LONGEST_S: Final = 3.0
+#: The wait while most replicas have an attempt. If all these are paused, no other one has a leader.
+_WAIT_FOR_MAJORITY_S: Final = 10.0
 _NODES_SERVICE: Final = "quarterdeck.v1.Nodes"
 
 
@@ -49,15 +51,20 @@ class Connections:
         self._clock = clock
         self._patience = Patience(longest_s=_WAIT_LONGEST_S)
         self._attempts: dict[str, asyncio.Task[SessionEndedError | None]] = {}
+        self._begun_s: dict[str, float] = {}
 
-    async def first_to_answer(self, endpoint: str, usual_s: float) -> str:
-        """Begin an attempt at ``endpoint``, and return the endpoint of the first attempt that succeeds.
+    async def first_to_answer(self, endpoint: str, usual_s: float) -> tuple[str, float]:
+        """Begin an attempt at ``endpoint``, and return the endpoint and the duration of the first attempt that
+        succeeds.
 
         Raises:
             SessionEndedError: an attempt has failed, or none has ended in time.
         """
         if endpoint not in self._attempts:
             self._attempts[endpoint] = asyncio.create_task(self._attempt(endpoint))
+            self._begun_s[endpoint] = self._clock.monotonic()
+        if 2 * len(self._attempts) > len(self._pool.endpoints):
+            usual_s = max(usual_s, _WAIT_FOR_MAJORITY_S)
         limit_s = self._patience.limit_s(usual_s, self._clock.monotonic())
         first = asyncio.wait(self._attempts.values(), return_when=asyncio.FIRST_COMPLETED)
         try:
@@ -68,7 +75,7 @@ class Connections:
         ended = next(one for one, attempt in self._attempts.items() if attempt.done())
         if error := self._attempts.pop(ended).result():
             raise error
-        return ended
+        return ended, self._clock.monotonic() - self._begun_s[ended]
 
     def forget(self) -> None:
         """Stop waiting for answers. The pool still finishes the handshakes."""

@@ -307,7 +307,8 @@ class AgentSession:
                 return None
             if len(self._pool.endpoints) == 1 and self._open.channel is self._pool.channel(endpoint):
                 self._pool.renew(endpoint)  # the address may be that of a load balancer
-        endpoint = await self._connections.first_to_answer(endpoint, self._usual_s(CONNECT_MAX_S))
+        endpoint, took_s = await self._connections.first_to_answer(endpoint, self._usual_s(CONNECT_MAX_S))
+        self._welcomes.answered(took_s, self._clock.monotonic())
         if endpoint == self.endpoint:  # the answers to the heartbeats probably follow
             await self._clock.sleep(self._heartbeats.limit_s(_LOOK_S, self._clock.monotonic()))
         if not self._needs_replica.is_set():

@@ -40,6 +40,13 @@ async def test_no_slow_handshake_is_discarded(world: World, handshake_s: float) 
     assert len(world.all("hello")) == 1
 
 
+async def test_slow_replicas_get_two_handshakes_and_one_hello(world: World) -> None:
+    world.set_all(handshake_s=8, welcome_s=8)
+    await world.run_for(17)
+    assert world.session.connected
+    assert (sum(replica.handshakes for replica in world.replicas), len(world.all("hello"))) == (2, 1)
+
+
 async def test_the_limit_for_a_welcome_grows_until_one_arrives(world: World) -> None:
     world.set_all(welcome_s=7)
     await world.run_for(15)
