@@ -8,6 +8,7 @@ import os
 import random
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -140,7 +141,7 @@ async def test_the_mirror_serves_the_watch_of_a_standby_manager_across_both_pref
 async def test_etcd_answers_while_the_mirror_is_stuck(guarded, monkeypatch):
     monkeypatch.setattr("controlplane.external.mirror._WAIT_S", 0)
     async with mirrored(guarded) as rig:
-        monkeypatch.setattr(rig.mirror, "_apply", lambda *_: None)
+        monkeypatch.setattr(rig.mirror, "_apply", AsyncMock())
         await rig.kv.put(e.PutRequest(key=KEYS[0], value=b"own"))
         assert (await rig.kv.range(e.RangeRequest(key=KEYS[0], serializable=True))).kvs[0].value == b"own"
         await rig.etcd.put(e.PutRequest(key=KEYS[0], value=b"foreign"))
@@ -150,7 +151,7 @@ async def test_etcd_answers_while_the_mirror_is_stuck(guarded, monkeypatch):
 async def test_a_stuck_mirror_answers_no_read_with_an_older_state_than_etcd_has_shown(guarded, monkeypatch):
     monkeypatch.setattr("controlplane.external.mirror._WAIT_S", 0)
     async with mirrored(guarded) as rig:
-        monkeypatch.setattr(rig.mirror, "_apply", lambda *_: None)
+        monkeypatch.setattr(rig.mirror, "_apply", AsyncMock())
         await rig.etcd.put(e.PutRequest(key=KEYS[0], value=(value := os.urandom(8))))
         for serializable in (False, True):
             answer = await rig.kv.range(e.RangeRequest(key=KEYS[0], serializable=serializable))
