@@ -18,7 +18,7 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
 __all__ = [
     "CARRIED", "INGRESS_SECRETS", "KINDS", "NODES", "OWN_NODE", "POD_OBJECTS", "POLICIES", "SHARED_PARTS",
-    "TRUST_BUNDLES", "ObjectName", "own_part_of_node",
+    "TRUST_BUNDLES", "CarriedKey", "own_part_of_node",
 ]  # fmt: skip
 
 NODES: Final = info_of(Node).resource
@@ -30,13 +30,13 @@ POLICIES: Final[str] = NETWORK_POLICIES.resource
 POD_OBJECTS: Final = "objects of pods"
 #: The resources of these objects.
 CARRIED: Final = ("configmaps", "secrets")
-#: The topic with the resource version of each Secret that a served Ingress names, by ``ObjectName.topic``. The version
+#: The topic with the resource version of each Secret that a served Ingress names, by ``CarriedKey.topic``. The version
 #: is empty if the Secret does not exist. A node asks for the topic by its name.
 INGRESS_SECRETS: Final = "secrets of ingresses"
 TRUST_BUNDLES: Final = info_of(ClusterTrustBundle).resource
 
 
-class ObjectName(NamedTuple):
+class CarriedKey(NamedTuple):
     """A ConfigMap or Secret. Its topic has one entry with an empty key, or none if the object does not exist. The entry
     is an ``Object``, or empty if the replica cannot read the object."""
 

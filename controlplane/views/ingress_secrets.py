@@ -17,7 +17,7 @@ from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, built_in_classes, class_of, tls_secrets_of
 from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
-from controlplane.views.contents import INGRESS_SECRETS, ObjectName
+from controlplane.views.contents import INGRESS_SECRETS, CarriedKey
 from controlplane.views.object_changes import RETRY_S, follow_changes
 from controlplane.views.topics import Topic
 
@@ -38,7 +38,7 @@ class IngressSecretVersions:
         self._clock = clock
         self._topic = Topic(INGRESS_SECRETS)
         #: The Secrets that have not changed since they were read.
-        self._current: set[ObjectName] = set()
+        self._current: set[CarriedKey] = set()
         self._is_needed = asyncio.Event()
         self._is_due = asyncio.Event()
 
@@ -55,7 +55,7 @@ class IngressSecretVersions:
         changes = follow_changes(self._api, "secrets", self._revision, self._note_change, self._clock)
         await run_until_first(changes, self._publish_rounds())
 
-    def _note_change(self, name: ObjectName | None) -> None:
+    def _note_change(self, name: CarriedKey | None) -> None:
         if changed := self._current if name is None else self._current & {name}:
             self._current = self._current - changed
             self._is_due.set()
@@ -65,12 +65,12 @@ class IngressSecretVersions:
             await self._is_due.wait()
             self._is_due.clear()
             classes = built_in_classes(self._cache_of(INGRESS_CLASSES).list())
-            names, turns = set[ObjectName](), CooperativeLoop(self._clock)
+            names, turns = set[CarriedKey](), CooperativeLoop(self._clock)
             for ingress in self._cache_of(INGRESSES).list():
                 await turns.give()
                 if class_of(ingress) in classes:
                     names.update(
-                        ObjectName("secrets", ingress.metadata.namespace, one) for one in tls_secrets_of(ingress) if one
+                        CarriedKey("secrets", ingress.metadata.namespace, one) for one in tls_secrets_of(ingress) if one
                     )
             for key in self._topic.entries.keys() - {name.topic for name in names}:
                 self._topic.put(key, None)
@@ -82,7 +82,7 @@ class IngressSecretVersions:
             self._topic.publish()
             await self._clock.sleep(RETRY_S)
 
-    async def _version_of(self, name: ObjectName) -> bytes | None:
+    async def _version_of(self, name: CarriedKey) -> bytes | None:
         """Return None if the version is unknown. Nodes then read the Secret at intervals."""
         try:
             found = await self._api.get(GetRequest(**name._asdict(), serializable=True))

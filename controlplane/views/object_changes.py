@@ -11,7 +11,7 @@ from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, UnavailableError
 from controlplane.kube.kinds import unwrap_any
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchRequest
-from controlplane.views.contents import ObjectName
+from controlplane.views.contents import CarriedKey
 
 __all__ = ["RETRY_S", "follow_changes"]
 
@@ -24,7 +24,7 @@ async def follow_changes(
     api: ResourceCalls,
     resource: str,
     revision: Callable[[], int],
-    changed: Callable[[ObjectName | None], None],
+    changed: Callable[[CarriedKey | None], None],
     clock: Clock,
 ) -> None:
     """Call ``changed`` for each change until cancelled. None means that any object may have changed.
@@ -45,7 +45,7 @@ async def follow_changes(
                     since = max(since, int(event.resource_version) - 1)  # more events of that revision may follow
                     if event.HasField("object"):
                         meta = unwrap_any(event.object).metadata
-                        changed(ObjectName(resource, meta.namespace, meta.name))
+                        changed(CarriedKey(resource, meta.namespace, meta.name))
         except ApiError as error:
             log.debug("event=view_watch_interrupted resource=%s reason=%r", resource, str(error))
             if not isinstance(error, UnavailableError):  # the history was compacted, or the store was restored

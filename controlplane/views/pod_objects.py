@@ -27,7 +27,7 @@ from controlplane.kube.objects import pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
-from controlplane.views.contents import CARRIED, POD_OBJECTS, ObjectName
+from controlplane.views.contents import CARRIED, POD_OBJECTS, CarriedKey
 from controlplane.views.object_changes import RETRY_S, follow_changes
 from controlplane.views.topics import Subscription, Topic
 
@@ -55,8 +55,8 @@ class _Follower:
 
     node: str
     subscription: Subscription
-    needs: dict[str, frozenset[ObjectName]] = field(default_factory=dict)
-    subscribed: set[ObjectName] = field(default_factory=set)
+    needs: dict[str, frozenset[CarriedKey]] = field(default_factory=dict)
+    subscribed: set[CarriedKey] = field(default_factory=set)
     is_served: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -73,12 +73,12 @@ class PodObjectIndex:
         self._revision = revision
         self._clock = clock
         self._marker = Topic(POD_OBJECTS)
-        self._objects: dict[ObjectName, _Object] = {}
+        self._objects: dict[CarriedKey, _Object] = {}
         self._followers: dict[str, set[_Follower]] = {}
         #: The work of the next round.
         self._due: set[_Follower] = set()
-        self._changed: set[ObjectName] = set()
-        self._released: set[ObjectName] = set()
+        self._changed: set[CarriedKey] = set()
+        self._released: set[CarriedKey] = set()
         self._has_work = asyncio.Event()
         pods.add_index(_BY_NODE, lambda pod: () if pod_is_finished(pod) else (pod.spec.nodeName,))
         pods.on_change(self._pod_changed)
@@ -117,7 +117,7 @@ class PodObjectIndex:
                 self._due.add(follower)
                 self._has_work.set()
 
-    def _note_change(self, name: ObjectName | None) -> None:
+    def _note_change(self, name: CarriedKey | None) -> None:
         if changed := self._objects.keys() if name is None else self._objects.keys() & {name}:
             self._changed.update(changed)
             self._has_work.set()
@@ -143,7 +143,7 @@ class PodObjectIndex:
         self._due.discard(follower)
         pods = {pod.metadata.uid: pod for pod in self._pods.by_index(_BY_NODE, follower.node)}
         follower.needs = {uid: follower.needs.get(uid) or _needs_of(follower.node, pod) for uid, pod in pods.items()}
-        needed = set[ObjectName]().union(*follower.needs.values())
+        needed = set[CarriedKey]().union(*follower.needs.values())
         for name in [one for one in needed if one not in self._objects]:
             await turns.give()
             self._objects[name] = _Object(Topic(name.topic, sends_differences=False))
@@ -154,7 +154,7 @@ class PodObjectIndex:
             self._subscribe(follower, needed)
             follower.is_served.set()
 
-    def _subscribe(self, follower: _Follower, needed: set[ObjectName]) -> None:
+    def _subscribe(self, follower: _Follower, needed: set[CarriedKey]) -> None:
         for name in needed - follower.subscribed:
             follower.subscription.add(self._objects[name].topic)
         for name in follower.subscribed - needed:
@@ -169,7 +169,7 @@ class PodObjectIndex:
                 self._changed.discard(name)
         self._released.clear()
 
-    async def _read(self, name: ObjectName) -> None:
+    async def _read(self, name: CarriedKey) -> None:
         """Publish the current state of an object. If it cannot be read, its topic stays as it is."""
         self._changed.discard(name)
         known, pause_s = self._objects[name], _PAUSE_S_MIN
@@ -192,13 +192,13 @@ class PodObjectIndex:
         known.next_read_s = self._clock.monotonic() + min(pause_s, _PAUSE_S_MAX)
 
 
-def _needs_of(node: str, pod: Pod) -> frozenset[ObjectName]:
+def _needs_of(node: str, pod: Pod) -> frozenset[CarriedKey]:
     namespace = pod.metadata.namespace
-    named = {ObjectName(resource, namespace, one) for resource in CARRIED for one in names_in(pod, resource)}
+    named = {CarriedKey(resource, namespace, one) for resource in CARRIED for one in names_in(pod, resource)}
     return _shared(frozenset(one for one in named if one.name and not why_not_for_pod(node, pod, one)))
 
 
 @lru_cache(maxsize=1_000)
-def _shared(needs: frozenset[ObjectName]) -> frozenset[ObjectName]:
+def _shared(needs: frozenset[CarriedKey]) -> frozenset[CarriedKey]:
     """Return one instance of equal sets, because the pods of a workload need the same objects."""
     return needs

@@ -21,7 +21,7 @@ from controlplane.base.pki import Authority
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from controlplane.views.contents import INGRESS_SECRETS, ObjectName
+from controlplane.views.contents import INGRESS_SECRETS, CarriedKey
 from controlplane.views.topics import Topic
 from node.ingress.routes import IngressRoutes, TlsSecret
 from node.runtime.kernel import memfd_create
@@ -90,7 +90,7 @@ class IngressCertificates:
 
     def _newest_version(self, secret: TlsSecret) -> str | None:
         entries = self._topics[INGRESS_SECRETS].entries if INGRESS_SECRETS in self._topics else {}
-        entry = entries.get(ObjectName("secrets", secret.namespace, secret.name).topic)
+        entry = entries.get(CarriedKey("secrets", secret.namespace, secret.name).topic)
         return None if entry is None else entry.data.decode()
 
     async def _load(self, secret: TlsSecret, loaded: _Loaded) -> bool:

@@ -21,7 +21,7 @@ from controlplane.kube.kinds import unwrap_any
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, Secret
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate
 from controlplane.pb.quarterdeck.v1.api_pb2 import Object, Unstructured
-from controlplane.views.contents import CARRIED, POD_OBJECTS, TRUST_BUNDLES, ObjectName
+from controlplane.views.contents import CARRIED, POD_OBJECTS, TRUST_BUNDLES, CarriedKey
 from controlplane.views.node_view import NodeView
 from node.storage.pod_sources import (
     ApiSources,
@@ -107,7 +107,7 @@ class PodObjects(ApiSources):
         """Read an object from the API. If the view has a newer version, read it with a quorum."""
         if resource not in CARRIED:
             return await super().read(resource, pod, name, local=local)
-        topic = ObjectName(resource, pod.metadata.namespace, name).topic
+        topic = CarriedKey(resource, pod.metadata.namespace, name).topic
         versions = self._readers[pod.metadata.uid].versions
         versions.setdefault(topic, 0)  # the view may change during the read
         found = await super().read(resource, pod, name, local=local)
@@ -152,7 +152,7 @@ class _ViewSources(SharedSources):
         return [one for one in bundles if name or one.signer == signer]
 
     async def _object(self, resource: str, pod: Pod, name: str) -> Object | None:
-        key = ObjectName(resource, pod.metadata.namespace, name)
+        key = CarriedKey(resource, pod.metadata.namespace, name)
         versions = self._objects._readers[pod.metadata.uid].versions
         newest = versions.setdefault(key.topic, 0)
         topic = self._view.topics.get(key.topic)
