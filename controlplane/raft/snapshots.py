@@ -390,7 +390,13 @@ class SnapshotReceiver:
             self.abort()
             raise
         failpoints.hit("snapshot.receive.verify.after")
-        _publish(self._disk, self._file, self._name, self.ref, "snapshot.receive")
+        try:
+            _publish(self._disk, self._file, self._name, self.ref, "snapshot.receive")
+        except StorageError:
+            # After a failed sync, the page cache still holds a valid file, but no later sync would write it.
+            if self._disk.exists(self._name):
+                self._disk.remove(self._name)
+            raise
         return info
 
     def close(self) -> None:

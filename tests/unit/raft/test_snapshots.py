@@ -287,6 +287,17 @@ def test_a_transfer_resumes_after_a_restart() -> None:
     assert all(name.endswith(".snap") for name in disk.list(SNAPSHOT_DIR))
 
 
+def test_a_transfer_begins_again_after_its_last_sync_has_failed() -> None:
+    """Regression: the replica resumed with the cached file, and acknowledged a snapshot that its disk lacked."""
+    data, disk = file_bytes(), SimDisk()
+    receiver = SnapshotStore(disk).receive(source_of(data))
+    receiver.append(0, data)
+    disk.sync_failures = 1
+    with pytest.raises(StorageError):
+        receiver.commit()
+    assert SnapshotStore(disk).receive(source_of(data)).offset == 0
+
+
 def test_pieces_of_another_file_are_dropped_when_a_transfer_begins() -> None:
     data = file_bytes()
     disk = SimDisk()
