@@ -287,7 +287,8 @@ class Replica:
             )
             engine = self._core.engine
             lateness = Lateness(engine.timeouts, self._processor, self._clock, engine.excuse)
-            self._measuring = asyncio.create_task(lateness.run(self._is_recovering), name="raft-lateness")
+            measuring = lateness.run(lambda: self._the_core().recovering, lambda: engine.is_leader)
+            self._measuring = asyncio.create_task(measuring, name="raft-lateness")
             known = engine.memberships.active.get(self._me.id) or self._me
             self._links = PeerLinks(
                 cluster_id=self._cluster_id,
@@ -344,14 +345,13 @@ class Replica:
             await self._recover(self._loop)
         self._say("replica started")
 
-    def _is_recovering(self) -> bool:
-        return self._the_core().recovering
-
     def _send(self, peer_id: int, message: raft_pb2.RaftMessage) -> bool:
         assert self._core is not None
         assert self._links is not None
-        if delay_ms := self._core.engine.timeouts.delay_ms:
-            message.delay_ms = delay_ms
+        timeouts = self._core.engine.timeouts
+        if timeouts.delay_ms or timeouts.slow_step_ms:
+            message.delay_ms = timeouts.delay_ms
+            message.slow_step_ms = timeouts.slow_step_ms
         return self._links.send(peer_id, message)
 
     async def _refill(self, reserve: LogReserve, storage: Storage) -> None:
@@ -577,8 +577,12 @@ class Replica:
         assert self._loop is not None
         if self.failed.done():
             return  # the state may be the result of half a change
+        assert self._core is not None
+        engine = self._core.engine
         try:
-            if message.delay_ms and peer_id in (engine := self._the_core().engine).voters:
+            if peer_id == engine.leader_node:
+                engine.timeouts.leaders_slow_step_ms = message.slow_step_ms
+            if message.delay_ms and peer_id in engine.voters:
                 engine.timeouts.reported(message.delay_ms, self._clock.monotonic(), passes_on=engine.is_leader)
             self._loop.receive(peer_id, message, size_bytes)
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step

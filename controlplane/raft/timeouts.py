@@ -4,11 +4,15 @@ Each replica measures the delay of its own event loop, and writes it into its me
 delay on to all followers. So all replicas stretch their timeouts by the same factor, and the leader usually still steps
 down before a follower stands. A dead or frozen replica reports nothing, so its silence stretches no timeout.
 
+A quota of processor time predicts delays before the first one happens. A follower heeds its quota only as far as the
+leader has one too. So a throttled leader is replaced as fast as ever if its followers can do better.
+
 No safety depends on these timeouts: reads are confirmed by a majority, and the writes of controllers are fenced.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -20,6 +24,8 @@ __all__ = ["Lateness", "Processor", "Timeouts"]
 
 #: The shortest election timeout grows to at most this time.
 _LONGEST_S: Final = 10.0
+#: Under a quota, that timeout is at least as long as this many slow steps.
+_SLOW_STEPS: Final = 4
 #: The interval at which a replica measures its delay, and the number of measurements that it considers.
 _TICK_S: Final = 0.25
 _TICKS: Final = 8
@@ -42,9 +48,15 @@ class Timeouts:
         self.factor = 1.0
         #: The delay that this replica writes into its messages. 0 while all timeouts are the usual ones.
         self.delay_ms = 0
+        #: The time of a step under this replica's quota, and under that of the last leader that it has followed.
+        self.slow_step_ms = 0
+        self.leaders_slow_step_ms = math.inf
 
-    def measured(self, delay_s: float, now_s: float) -> None:
-        """Record this replica's own delay. The timeouts shrink only in this call."""
+    def measured(self, delay_s: float, slow_step_s: float, now_s: float, *, leads: bool) -> None:
+        """Record this replica's own delay, and the time of a step under its quota."""
+        self.slow_step_ms = round(1000 * min(slow_step_s, _LONGEST_S / _SLOW_STEPS))
+        if leads:
+            self.leaders_slow_step_ms = math.inf
         self._observe(delay_s, now_s)
         self.delay_ms = round(1000 * min(delay_s, _LONGEST_S)) if self.factor > 1 else 0
 
@@ -56,11 +68,12 @@ class Timeouts:
 
     def round_trip_s(self, usual_s: float, now_s: float) -> float:
         """Return the limit that replaces ``usual_s`` for an exchange in which both replicas may be delayed."""
-        return 2 * self._patience.limit_s(usual_s / 2, now_s)
+        return 2 * max(self._patience.limit_s(usual_s / 2, now_s), _SLOW_STEPS * self.slow_step_ms / 1000)
 
     def _observe(self, delay_s: float, now_s: float) -> None:
         self._patience.answered(delay_s, now_s)
-        factor = self._patience.limit_s(self.usual_s, now_s) / self.usual_s
+        predicted_s = _SLOW_STEPS * min(self.slow_step_ms, self.leaders_slow_step_ms) / 1000
+        factor = max(self._patience.limit_s(self.usual_s, now_s), predicted_s) / self.usual_s
         if factor != self.factor:
             self.factor = factor
             self._on_change(factor)
@@ -102,16 +115,15 @@ class Lateness:
             self._excused_s += late_s
             self._excuse(late_s)
 
-    async def run(self, is_starting: Callable[[], bool]) -> None:
+    async def run(self, is_starting: Callable[[], bool], leads: Callable[[], bool]) -> None:
         """Measure until cancelled. The delays of a start do not count, because they end with it."""
         clock, processor, usual_s = self._clock, self._processor, self._timeouts.usual_s
         lags_s = deque([0.0] * _TICKS, maxlen=_TICKS)
         while True:
             now_s = clock.monotonic()
             second_s, longest_s = sorted(lags_s)[-2:]
-            # One short lag is an accident. The quota predicts a lag that has not happened yet.
-            lag_s = longest_s if longest_s >= usual_s else second_s
-            self._timeouts.measured(max(lag_s, processor.slow_step_s(now_s)), now_s)
+            lag_s = longest_s if longest_s >= usual_s else second_s  # one short lag is an accident
+            self._timeouts.measured(lag_s, processor.slow_step_s(now_s), now_s, leads=leads())
             pause_s, runnable_s, was_starting = until_tick_s(clock, _TICK_S), processor.runnable_s(), is_starting()
             await clock.sleep(pause_s)
             self.check()

@@ -61,14 +61,21 @@ def test_the_first_long_step_under_a_quota_causes_no_election(stalled: str) -> N
         assert (leader.leads, term(stage)) == (True, before)
 
 
-def test_followers_without_a_quota_learn_from_the_leader_that_it_is_slow() -> None:
+def test_idle_followers_learn_from_a_busy_leader_that_it_is_late() -> None:
     with Stage() as stage:
         leader, before = stage.leader(), term(stage)
-        leader.throttle(0.05)
-        stage.run(0.6)
-        leader.loop.work(0.15)
-        stage.run(5)
+        for step_s in (0.35, 0.7, 1.4, 2.8):
+            load(stage, 5, step_s, [leader])
         assert (leader.leads, term(stage)) == (True, before)
+
+
+@pytest.mark.parametrize("throttled", ["leader", "follower"])
+def test_a_quota_of_one_replica_does_not_delay_a_fail_over(throttled: str) -> None:
+    with Stage() as stage:
+        leader = stage.leader()
+        (leader if throttled == "leader" else stage.others(leader)[0]).throttle(0.03)
+        stage.run(1)
+        assert fail_over_s(stage, lambda node: node.pause(9)) < _FAIL_OVER_S
 
 
 def test_timeouts_follow_growing_delays_without_a_quota() -> None:
@@ -175,6 +182,14 @@ def test_a_slow_successor_has_time_to_take_over() -> None:
         assert stage.leader(but=leader) is successor
 
 
+def test_followers_do_not_wait_for_a_slow_leader_that_has_rebooted() -> None:
+    with Stage() as stage:
+        throttle(stage, 0.03)
+        old, before = stage.leader(), term(stage)
+        stage.stop_and_start([old])
+        stage.until(lambda: term(stage) > before, 4)
+
+
 def test_a_frozen_leader_of_slow_replicas_is_replaced() -> None:
     with Stage() as stage:
         throttle(stage, 0.1)
@@ -202,9 +217,11 @@ def test_a_burst_of_load_on_quick_replicas_stretches_no_timeout() -> None:
         assert {node.core.engine.timeouts.factor for node in stage.nodes} == {1}
 
 
-def test_timeouts_shrink_when_the_quota_ends() -> None:
+@pytest.mark.parametrize(("step_s", "calm_s"), [(0.0, 0), (0.05, 35)])
+def test_timeouts_shrink_when_the_quota_and_the_delays_end(step_s: float, calm_s: float) -> None:
     with Stage() as stage:
         throttle(stage, 0.05)
+        load(stage, 5, step_s)
         throttle(stage, 1)
-        stage.run(31)
+        stage.run(calm_s)
         assert fail_over_s(stage, lambda node: node.pause(60)) < _FAIL_OVER_S

@@ -272,6 +272,7 @@ class RaftMessage(_message.Message):
 
     TERM_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
+    SLOW_STEP_MS_FIELD_NUMBER: _builtins.int
     APPEND_ENTRIES_FIELD_NUMBER: _builtins.int
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
     REQUEST_VOTE_FIELD_NUMBER: _builtins.int
@@ -293,6 +294,8 @@ class RaftMessage(_message.Message):
     """How late the sender's event loop is; from a leader: that of the slowest voter. The receiver stretches its timeouts.
     0: nobody is slow, or the sender is of release 0.9.0 or earlier.
     """
+    slow_step_ms: _builtins.int
+    """How long one step of the sender can take under its quota of processor time. 0: it has none, or does not say."""
     @_builtins.property
     def append_entries(self) -> Global___AppendEntries: ...
     @_builtins.property
@@ -328,6 +331,7 @@ class RaftMessage(_message.Message):
         *,
         term: _builtins.int = ...,
         delay_ms: _builtins.int = ...,
+        slow_step_ms: _builtins.int = ...,
         append_entries: Global___AppendEntries | None = ...,
         next_index: Global___NextIndex | None = ...,
         request_vote: Global___RequestVote | None = ...,
@@ -346,7 +350,7 @@ class RaftMessage(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "body", b"body", "forward", b"forward", "leader_alive", b"leader_alive", "next_index", b"next_index", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_ack", b"probe_ack", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "snapshot_ack", b"snapshot_ack", "snapshot_chunk", b"snapshot_chunk", "timeout_now", b"timeout_now", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "body", b"body", "delay_ms", b"delay_ms", "forward", b"forward", "leader_alive", b"leader_alive", "next_index", b"next_index", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_ack", b"probe_ack", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "snapshot_ack", b"snapshot_ack", "snapshot_chunk", b"snapshot_chunk", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "body", b"body", "delay_ms", b"delay_ms", "forward", b"forward", "leader_alive", b"leader_alive", "next_index", b"next_index", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_ack", b"probe_ack", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "slow_step_ms", b"slow_step_ms", "snapshot_ack", b"snapshot_ack", "snapshot_chunk", b"snapshot_chunk", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append_entries", "next_index", "request_vote", "vote", "timeout_now", "leader_alive", "pre_vote", "pre_vote_reply", "forward", "read_index", "read_index_reply", "probe", "probe_ack", "snapshot_chunk", "snapshot_ack"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
