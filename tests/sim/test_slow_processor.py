@@ -64,8 +64,10 @@ def test_the_first_long_step_under_a_quota_causes_no_election(stalled: str) -> N
 def test_idle_followers_learn_from_a_busy_leader_that_it_is_late() -> None:
     with Stage() as stage:
         leader, before = stage.leader(), term(stage)
-        for step_s in (0.35, 0.7, 1.4, 2.8):
-            load(stage, 5, step_s, [leader])
+        for step_s in (*[0.4] * 8, *[0.8] * 4, 1.5):
+            leader.loop.work(step_s)
+            stage.run(step_s + 0.02)
+        stage.run(1)
         assert (leader.leads, term(stage)) == (True, before)
 
 

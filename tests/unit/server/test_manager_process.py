@@ -251,7 +251,7 @@ async def test_a_silent_manager_that_works_has_more_time_only_on_a_slow_processo
     site, monkeypatch, cores, lost_s, killed_s
 ):
     use_processor(site, monkeypatch, cores)
-    process = FakeProcess()
+    process = FakeProcess(waits_for_disk=True)  # so that no second process starts
     caller = await appointed(site, monkeypatch, process)
     await pass_seconds(site, lost_s - 0.2)
     assert site.manager.healthy
@@ -260,6 +260,7 @@ async def test_a_silent_manager_that_works_has_more_time_only_on_a_slow_processo
     assert process.killed == (killed_s == lost_s)
     await pass_seconds(site, killed_s - lost_s)
     assert process.killed
+    process.ended.set()
     caller.close()
 
 
