@@ -81,7 +81,7 @@ COALESCE_S: Final = 0.02
 #: The longest pause before the agent tries another replica for the first time. The pause is random.
 MOVE_JITTER_S: Final = 0.2
 RETRY_CAP_S: Final = 1.0
-#: The longest time between two checks of the time limits and of the node's readiness.
+#: The time between two checks of the node's conditions, and of the time limits while an answer is missing.
 _LOOK_S: Final = 0.5
 _INTERVAL_S_MAX: Final = failure_timings.LEASE_RENEWAL_S
 
@@ -160,6 +160,8 @@ class AgentSession:
         #: The digest of the assignments that the handler has. Empty if it is unknown.
         self._digest = b""
         self._to_send = asyncio.Event()
+        #: Wakes the sender of heartbeats before the next one is due.
+        self._must_look = asyncio.Event()
         self._changed = asyncio.Event()
         #: The Goodbye message to send, and the time until which replicas that refuse connections may return.
         self._goodbye: Goodbye | None = None
@@ -217,6 +219,13 @@ class AgentSession:
         self._restart_until_s = self._clock.monotonic() + restart_s
         self._leaving.set()
         self._to_send.set()
+
+    async def follow_conditions(self) -> None:
+        """Report changes of the node's conditions before the next heartbeat is due, until cancelled."""
+        while True:
+            await self._clock.sleep(_LOOK_S)
+            if self.slack_s:
+                self._must_look.set()
 
     async def run(self) -> None:
         """Keep a session open until :meth:`say_goodbye` ends it, or this call is cancelled. Raises
@@ -459,7 +468,10 @@ class _OpenSession:
 
     def _take_answer(self, ack: HeartbeatAck) -> None:
         session = self._session
-        session.slack_s = min(ack.slack_ms / 1000, _INTERVAL_S_MAX)
+        slack_s = min(ack.slack_ms / 1000, _INTERVAL_S_MAX)
+        if slack_s < session.slack_s:
+            session._must_look.set()
+        session.slack_s = slack_s
         session._digest = ack.assignments_digest or session._digest
         self._has_slack = True
         self._contact = ack.leader_contact
@@ -516,7 +528,11 @@ class _OpenSession:
                     said = beat
                     self._unanswered.append((beat.sequence, self._stopwatch.read(now_s)))
                     self._outgoing.put_nowait(AgentMessage(heartbeat=beat))
-            await self._clock.sleep(max(0.001, min(due_s - now_s, self._judge(), _LOOK_S)))
+            pause_s = min(due_s - now_s, self._judge())
+            if self._unanswered or self._batch_sent_s is not None:
+                pause_s = min(pause_s, _LOOK_S)
+            session._must_look.clear()
+            await wait_event(session._must_look, self._clock, max(0.001, pause_s))
 
     async def _send_statuses(self) -> None:
         session = self._session
@@ -531,6 +547,7 @@ class _OpenSession:
                 self._batch_sent_s = self._stopwatch.read(now_s)
                 self._batch_limit_s = session._statuses.limit_s(session._usual_s(STATUS_ACK_MAX_S), now_s)
                 self._outgoing.put_nowait(AgentMessage(statuses=batch))
+                session._must_look.set()
             if session._goodbye is not None:
                 self._outgoing.put_nowait(AgentMessage(goodbye=session._goodbye))
                 limit_s = session._heartbeats.limit_s(_CONFIRM_MAX_S, self._clock.monotonic())

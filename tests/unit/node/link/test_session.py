@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -67,8 +69,11 @@ async def test_a_goodbye_reaches_a_replica_that_reads_it_late(world: World) -> N
 async def test_a_node_that_becomes_unable_to_run_pods_says_so_before_its_next_heartbeat_is_due(world: World) -> None:
     world.set_all(slack_ms=9_500)
     await world.run_for(0.1)
+    following = asyncio.create_task(world.session.follow_conditions())
+    await world.run_for(2)
     world.agent.not_ready = lambda: "container runtime is down"
     await world.run_for(0.6)
+    following.cancel()
     assert [beat.not_ready for beat in world.all("heartbeat")] == ["", "container runtime is down"]
 
 
@@ -87,10 +92,30 @@ async def test_an_agent_extends_its_interval_by_the_slack_of_the_last_answer(wor
     world.set_all(slack_ms=9_500)
     await world.run_for(25)
     assert (len(world.all("heartbeat")), world.session.overdue_s) == (3, 0)
+    following = asyncio.create_task(world.session.follow_conditions())
     world.agent.pressures = lambda: ["MemoryPressure"]
     await world.run_for(0.6)
+    following.cancel()
     assert len(world.all("heartbeat")) == 4
+    await world.run_for(1)
     world.set_all(slack_ms=0)
     world.holder.streams[0].answers.put_nowait(ReplicaMessage(heartbeat_ack={"sequence": 0}))
     await world.run_for(2.1)
     assert len(world.all("heartbeat")) >= 8
+
+
+async def test_an_idle_session_wakes_twice_for_each_heartbeat(world: World) -> None:
+    """Regression: it woke twice a second, which cost 5,000 simulated agents most of a core."""
+    world.set_all(slack_ms=9_500)
+    world.agent.not_ready = Mock(return_value="")
+    await world.run_for(100)
+    assert world.agent.not_ready.call_count <= 2 * len(world.all("heartbeat")) <= 24
+
+
+async def test_the_limit_for_statuses_also_runs_between_slow_heartbeats(world: World) -> None:
+    world.set_all(slack_ms=9_500)
+    await world.run_for(1)
+    world.holder.store_s = math.inf
+    world.holder.is_ready = False
+    world.session.report(PodStatusReport(uid="a"))
+    assert await world.seconds_until_move() < 30
