@@ -43,7 +43,7 @@ REPLICA_SILENT_S: Final = 1.0
 #: A node is Suspect after the first time without a heartbeat, and dead after the second one as a Suspect.
 NODE_SUSPECT_S: Final = 2.5
 NODE_DEAD_AFTER_S: Final = 1.5
-#: A node whose disk has failed keeps its stateless pods for this long, so that a short stall moves none.
+#: The stateless pods of a node whose disk has failed are replaced after this time, so that a short stall moves none.
 BAD_DISK_EVICTION_S: Final = 10.0
 #: After a reboot, an agent waits this long for a majority before it starts its stateless pods without one.
 START_ALONE_S: Final = 5.0
@@ -70,7 +70,7 @@ _HEARTBEATS_PER_S: Final = 200
 #: A move to another replica may take this many slacks. The agent needs one and a half to notice a silent replica, waits
 #: for up to half of one so that not all agents move at once, and may need one for its welcome.
 MOVING_SLACKS: Final = 3
-#: While many agents still arrive at busy replicas, a move may take this long instead.
+#: In a large cluster, volumes fail over this much later, because many agents may still be arriving at busy replicas.
 CROWDED_MOVE_S: Final = 120.0
 
 
@@ -86,6 +86,6 @@ def ping_interval_s(heartbeat_s: float) -> float:
 
 
 def refresh_interval_s(slack_s: float) -> float:
-    """Return the interval at which an agent reads the ConfigMaps and Secrets of its pods again. The longest
-    interval is that of a kubelet."""
+    """Return the interval at which an agent checks the volumes of its pods, for example for expiring tokens. The
+    longest interval is that of a kubelet."""
     return min(90.0, 10 * (NODE_HEARTBEAT_S + slack_s))
