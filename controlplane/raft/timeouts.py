@@ -117,17 +117,21 @@ class Lateness:
 
     async def run(self, is_starting: Callable[[], bool], leads: Callable[[], bool]) -> None:
         """Measure until cancelled. The delays of a start do not count, because they end with it."""
-        clock, processor, usual_s = self._clock, self._processor, self._timeouts.usual_s
+        clock = self._clock
+        processor = self._processor
+        usual_s = self._timeouts.usual_s
         lags_s = deque([0.0] * _TICKS, maxlen=_TICKS)
         while True:
             now_s = clock.monotonic()
             second_s, longest_s = sorted(lags_s)[-2:]
             lag_s = longest_s if longest_s >= usual_s else second_s  # one short lag is an accident
             self._timeouts.measured(lag_s, processor.slow_step_s(now_s), now_s, leads=leads())
-            pause_s, runnable_s, was_starting = until_tick_s(clock, _TICK_S), processor.runnable_s(), is_starting()
+            pause_s = until_tick_s(clock, _TICK_S)
+            runnable_s = processor.runnable_s()
+            was_starting = is_starting()
             await clock.sleep(pause_s)
             self.check()
             lag_s = clock.monotonic() - now_s - pause_s
             if lag_s >= usual_s:  # a frozen process neither runs nor waits for a processor
                 lag_s = min(lag_s, processor.runnable_s() - runnable_s)
-            lags_s.append(0.0 if was_starting else lag_s)
+            lags_s.append(0.0 if was_starting else max(0.0, lag_s))  # a timer may end early
