@@ -225,18 +225,27 @@ class ManagerProcess(ManagerLink):
 
     async def _until_end(self, pid: int, closed: asyncio.Event) -> bool:
         """Return False when the process has closed its connection, or True when it hangs and must be killed."""
-        used_s, idle_since_s, dormant_looks = 0.0, self._clock.monotonic(), 0
-        worked_before_s, progress_s, pause_s = 0.0, idle_since_s, _LOOK_S
+        used_s = 0.0
+        worked_before_s = 0.0
+        idle_since_s = self._clock.monotonic()
+        progress_s = idle_since_s
+        dormant_looks = 0
+        pause_s = _LOOK_S
         while not await wait_event(closed, self._clock, pause_s):
-            now_s, is_needed = self._clock.monotonic(), self._wanted.is_set()
+            now_s = self._clock.monotonic()
+            is_needed = self._wanted.is_set()
             self._wanted.clear()
             has_reported = self._silence is not None
             if has_reported and (left_s := self._hung_s() - self._silent_s()) > 0:
-                used_s, idle_since_s, dormant_looks = _processor_s(pid), now_s, 0
+                used_s = _processor_s(pid)
+                idle_since_s = now_s
+                dormant_looks = 0
                 pause_s = min(LOOK_S_MAX, max(_LOOK_S, left_s - 2 * _LOOK_S))
                 continue
             pause_s = _LOOK_S
-            state, worked_s, idle_s = _state(pid), _processor_s(pid) - used_s, now_s - idle_since_s
+            state = _state(pid)
+            worked_s = _processor_s(pid) - used_s
+            idle_s = now_s - idle_since_s
             dormant_looks = dormant_looks + 1 if state in _DORMANT and has_reported else 0
             if state in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
                 idle_since_s = now_s
@@ -245,7 +254,7 @@ class ManagerProcess(ManagerLink):
             is_slow = state == psutil.STATUS_RUNNING and worked_s > 0
             if not is_slow or self._silent_s() >= _SLOW_S_MAX:
                 self._set_healthy(False)
-            if worked_before_s < worked_s < _START_S_MAX:
+            if is_slow and worked_before_s < worked_s < _START_S_MAX:
                 progress_s = now_s
             worked_before_s = worked_s
             if now_s - max(idle_since_s, progress_s) >= _IDLE_S_MAX or (is_needed and dormant_looks >= _DORMANT_LOOKS):

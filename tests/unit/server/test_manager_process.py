@@ -274,6 +274,18 @@ async def test_a_manager_on_a_slow_processor_may_take_minutes_to_start(site, mon
     process.socket.close()
 
 
+async def test_a_blocked_start_is_ended_although_a_thread_uses_some_processor_time(site, monkeypatch):
+    use_processor(site, monkeypatch, 0.001)
+    monkeypatch.setattr(manager_process, "_state", lambda _pid: "sleeping")
+    process = FakeProcess(waits_for_disk=True)  # so that no second process starts
+    site.run(monkeypatch, process.start)
+    await site.pass_time_until(lambda: process.socket is not None)
+    await pass_seconds(site, 62)
+    process.ended.set()
+    process.socket.close()
+    assert process.killed
+
+
 async def test_a_replica_that_was_late_itself_does_not_blame_its_manager(site, monkeypatch):
     monkeypatch.setattr(manager_process, "_state", lambda _pid: "sleeping")
     monkeypatch.setattr(manager_process, "_processor_s", lambda _pid: 0.0)
