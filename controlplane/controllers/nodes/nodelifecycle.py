@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
@@ -235,6 +236,15 @@ class NodeLifecycle(Controller):
         contact = None if node is None else with_stored_goodbye(node, self._table.contact(name))
         return judge(contact, self.env.clock.monotonic(), self._config)
 
+    def _verdict_for_pods(self, name: str) -> NodeVerdict:
+        """Like :meth:`_verdict`, but the silence counts only since the control plane was last cut off. Otherwise the
+        nodes that return last from a long outage would lose their pods at once."""
+        verdict = self._verdict(name)
+        if self._cut_off_s is None:
+            return verdict
+        connected_for_s = self.env.clock.monotonic() - self._cut_off_s
+        return replace(verdict, silent_for_s=min(verdict.silent_for_s, connected_for_s))
+
     async def _write(self, mark: MarkNode | None, eviction: EvictPods | None) -> None:
         if mark is not None:
             await self._mark(mark)
@@ -285,7 +295,7 @@ class NodeLifecycle(Controller):
         return name in self._evicting
 
     def _pods_to_evict(self, name: str) -> list[Pod]:
-        verdict = self._verdict(name)
+        verdict = self._verdict_for_pods(name)
         return [pod for pod in self._pods.by_index(BY_NODE, name) if self._fate(pod, verdict) is not PodFate.STAYS]
 
     def _fate(self, pod: Pod, verdict: NodeVerdict) -> PodFate:
@@ -304,7 +314,7 @@ class NodeLifecycle(Controller):
     async def _evict(self, pod: Pod, reason: str) -> None:
         if pod.spec.nodeName not in self._evicting:
             return
-        match self._fate(pod, self._verdict(pod.spec.nodeName)):
+        match self._fate(pod, self._verdict_for_pods(pod.spec.nodeName)):
             case PodFate.LOST:
                 await self._mark_lost(pod)
             case PodFate.DELETED:

@@ -9,8 +9,9 @@ and was not reopened on any replica within a short time, or when it has not been
 ever silent. Its endpoints are then removed from load balancing, and nothing else happens. If it stays Suspect, the node
 is **dead**. The pods that a controller can replace elsewhere are then marked as lost (``kube.pod_mobility``).
 
-Invariant: **silence deletes no pod earlier than Kubernetes would**, which is after 50 s and the pod's toleration. The
-exceptions are pods that were deleted already, and nodes whose agent has reported that no pods are left.
+Invariant: **silence deletes no pod earlier than Kubernetes would**, which is after 50 s and the pod's toleration. That
+time starts again after most nodes were down. The exceptions are pods that were deleted already, and nodes whose agent
+has reported that no pods are left.
 
 Three causes of missing heartbeats are treated separately:
 

@@ -142,6 +142,22 @@ async def test_a_lost_pod_is_deleted_after_50_seconds_and_its_toleration() -> No
         assert set(await f.pods()) == await serving(f) != originals
 
 
+async def test_silence_does_not_count_while_the_control_plane_is_cut_off() -> None:
+    """Regression: after a long loss of the network, the nodes that returned last had lost their pods."""
+    toleration = {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": 0}
+    async with fleet() as f:
+        originals, node = await start(
+            f, replicas=1, template=template(tolerations=[toleration | {"effect": "NoExecute"}])
+        )
+        f.silent = {"node-0", "node-1", "node-2"}
+        await f.pass_time(55)
+        f.silent = {node}
+        await f.pass_time(48)
+        assert originals < set(await f.pods())
+        await f.pass_time(4)
+        assert originals.isdisjoint(await f.pods())
+
+
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 async def test_flapping_nodes_and_new_managers_cost_no_original_pod(seed: int) -> None:
     rand = SeededRand(seed)
