@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar
 
 from controlplane.base.cancellation import TaskGroup
-from controlplane.client.interface import UnavailableError
+from controlplane.base.errors import Code
+from controlplane.client.interface import ApiError, UnavailableError
 
 __all__ = ["IN_FLIGHT_MAX", "BulkWrites"]
 
@@ -29,8 +30,8 @@ class BulkWrites:
         self._in_flight: set[asyncio.Task[None]] = set()
 
     async def each(self, write: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
-        """Call ``write`` for each item, and then raise the first error. After an UnavailableError, the remaining items
-        are left out, because their writes would only add to the replica's load."""
+        """Call ``write`` for each item, and then raise the first error. After a failure of the server, the remaining
+        items are left out. Their writes would add to the replica's load, or each wait for the same hanging webhook."""
         own: set[asyncio.Task[None]] = set()
         errors: list[Exception] = []
 
@@ -44,7 +45,7 @@ class BulkWrites:
             for item in items:
                 while own and len(self._in_flight) >= IN_FLIGHT_MAX:
                     await asyncio.wait(own, return_when=asyncio.FIRST_COMPLETED)
-                if any(isinstance(error, UnavailableError) for error in errors):
+                if any(map(_is_server_failure, errors)):
                     break
                 task = group.create_task(attempt(item))
                 for tasks in (own, self._in_flight):
@@ -52,3 +53,7 @@ class BulkWrites:
                     task.add_done_callback(tasks.discard)
         if errors:
             raise errors[0]
+
+
+def _is_server_failure(error: Exception) -> bool:
+    return isinstance(error, UnavailableError) or (isinstance(error, ApiError) and error.code is Code.INTERNAL)

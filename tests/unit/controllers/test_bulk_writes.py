@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from controlplane.base.errors import Code
+from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.controllers.bulk_writes import IN_FLIGHT_MAX, BulkWrites
 from controlplane.controllers.cluster.namespace import NamespaceController
 from controlplane.controllers.workloads.replicaset import ReplicaSetController
@@ -41,6 +44,19 @@ async def test_a_refused_write_stops_no_other_write() -> None:
     with pytest.raises(ZeroDivisionError):
         await BulkWrites().each(write, range(100))
     assert len(written) == 99
+
+
+@pytest.mark.parametrize(
+    "error",
+    [UnavailableError(Code.UNAVAILABLE, "no leader"), ApiError(Code.INTERNAL, "failed calling webhook")],
+    ids=["no leader", "webhook"],
+)
+async def test_a_batch_ends_when_the_server_fails(error: ApiError) -> None:
+    """Regression: a namespace waited for the timeout of a hanging webhook once for each of its objects."""
+    write = AsyncMock(side_effect=error)
+    with pytest.raises(ApiError):
+        await BulkWrites().each(write, range(500))
+    assert write.await_count <= IN_FLIGHT_MAX
 
 
 async def test_large_sets_and_a_deleted_namespace_share_one_limit_on_a_slow_replica() -> None:
