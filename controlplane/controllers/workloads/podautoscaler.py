@@ -226,11 +226,12 @@ class PodAutoscaler(Controller):
             return by_range
         if not target.selector:
             return without_selector("SelectorRequired", "selector is required")
-        pods = [pod for pod in self._selectors.pods_of(key) if not is_lost(pod)]
+        pods = self._selectors.pods_of(key)
         if len(rivals := self._selectors.controlling(pods)) > 1:
             message = f"are controlled by more than one HPA (e.g. [{' '.join(rivals[:_NAMED_MAX])}])"
             return without_selector("AmbiguousSelector", f"pods by selector {target.selector} {message}")
-        readings = await self._metrics.of(autoscaler, target.selector, pods, timers.period_s)
+        reachable = [pod for pod in pods if not is_lost(pod)]
+        readings = await self._metrics.of(autoscaler, target.selector, reachable, timers.period_s)
         state = TargetState(target.replicas, target.status_replicas, pods, clock.wall_ms() / 1000)
         return decide(autoscaler, state, readings, progress.history, clock.monotonic(), self._settings, timers)
 

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_amounts import of_pod
+from controlplane.kube.pod_mobility import is_lost
 from controlplane.kube.quantity import canonical, to_milli, to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import (
     HorizontalPodAutoscaler,
@@ -132,7 +133,8 @@ class ReplicaCalculator:
         except _UnusableError as error:
             summary = f"failed to get {about} metric value: {_context(metric)}{error}"
             raise MetricError(f"FailedGet{metric.type}Metric", str(error), summary) from error
-        excess, current = _excess(metric, status), self._target.replicas
+        excess = _excess(metric, status)
+        current = self._target.replicas
         if current and excess * (replicas - current) < 0:  # a target without replicas starts at any demand
             replicas = current
         return Proposal(min(replicas, _INT32_MAX), description, status, excess < 0)
@@ -216,7 +218,7 @@ class ReplicaCalculator:
         groups = _Groups({name: one.milli for name, one in values.items()}, [], [])
         for pod in self._target.pods:
             name, phase = pod.metadata.name, pod.status.phase
-            if pod.metadata.HasField("deletionTimestamp") or phase == "Failed":
+            if pod.metadata.HasField("deletionTimestamp") or phase == "Failed" or is_lost(pod):
                 groups.known.pop(name, None)
             elif phase != "Pending" and name not in values:
                 groups.missing.append(name)

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.kube.pod_mobility import with_lost_mark
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from tests.unit.cloud import scaling_support as make
@@ -48,6 +49,15 @@ def test_a_pod_that_no_new_node_helps_causes_no_growth_and_learns_why(waiting, w
     made = plan([node("a", zone="x")], [FULL, waiting], storage=storage)
     assert not made.grow
     assert why in notices(made)[waiting.metadata.name]
+
+
+def test_a_lost_pod_does_not_keep_a_new_node_for_its_replacement_out_of_its_zone():
+    nodes = [node("a", zone="x"), node("b", zone="x"), node("dead", ready=False, zone="x")]
+    original = pod("web-0", "dead", **make.apart("web", ZONE))
+    original.status.conditions[0].status = "False"
+    others = [FULL, pod("other", "b", "4"), pod("web-1", **make.apart("web", ZONE))]
+    assert not plan(nodes, [original, *others]).grow
+    assert plan(nodes, [with_lost_mark(original, "NodeUnreachable", 0), *others]).grow == {"g": 1}
 
 
 def test_a_full_group_says_so():

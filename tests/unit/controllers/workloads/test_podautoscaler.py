@@ -9,6 +9,7 @@ import pytest
 
 from controlplane.client.interface import InvalidError
 from controlplane.kube.kinds import info_of
+from controlplane.kube.pod_mobility import with_lost_mark
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -183,6 +184,27 @@ async def test_a_metric_that_cannot_be_read_changes_nothing(site: Scaled, name: 
     active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
     assert (await site.replicas(), active["reason"]) == (2, "FailedGetExternalMetric")
     assert why in active["message"]
+
+
+@pytest.mark.parametrize("last_value", [None, "90"], ids=["no value", "outdated value"])
+async def test_a_lost_pod_does_not_count(site: Scaled, last_value: str | None) -> None:
+    """Regression: a metrics adapter still had the last value of a lost pod, which added replicas."""
+    deployment = web("default")
+    deployment.spec.replicas = 2
+    await site.client.create(deployment)
+    await site.live(0.5)
+    lost = with_lost_mark((await site.client.list(Pod)).items[0], "NodeUnreachable", site.clock.wall_ms())
+    next(one for one in lost.status.conditions if one.type == "Ready").status = "False"
+    await site.client.update_status(lost)
+    await site.live(0.5)
+    values = {pod.metadata.name: "15" for pod in (await site.client.list(Pod)).items} | {lost.metadata.name: last_value}
+    assert len(values) == 3
+    items = [{"describedObject": {"name": name}, "value": value} for name, value in values.items() if value]
+    site.documents[f"{CUSTOM}/pods/*/queue?labelSelector=app%3Dweb"] = {"items": items}
+    metrics = [{"type": "Pods", "pods": {"metric": {"name": "queue"}, "target": AVERAGE}}]
+    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics}})
+    await site.live(0.2)
+    assert (await site.replicas(), (await site.row())[1]) == (3, "15/10")
 
 
 @pytest.mark.parametrize("target", [AVERAGE, TOTAL])
