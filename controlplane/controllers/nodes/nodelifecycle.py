@@ -11,13 +11,12 @@ nodes that are heard have a queue of their own, so a wrong mark is undone at onc
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
@@ -57,15 +56,11 @@ __all__ = ["NodeLifecycle"]
 
 log = logging.getLogger("quarterdeck.nodelifecycle")
 
-T = TypeVar("T")
-
 #: The only key. All nodes are evaluated together, because the eviction brake depends on all of them.
 _ALL: Final = "nodes"
 _BEAT_S_MIN: Final = 0.25
 _BEAT_S_MAX: Final = 0.5
 _BEAT_S_PER_NODE: Final = 0.0003
-#: Maximum number of concurrent writes for the pods of one node.
-_PARALLEL: Final = 16
 #: Interval between searches for pods whose Node object does not exist. A pod is deleted only if two searches in
 #: a row find its node missing.
 _ORPHAN_SCAN_S: Final = 5.0
@@ -249,7 +244,8 @@ class NodeLifecycle(Controller):
         if mark is not None:
             await self._mark(mark)
         if eviction is not None:
-            await _all(partial(self._evict, reason=eviction.cause.name.lower()), self._pods_to_evict(eviction.node))
+            evict = partial(self._evict, reason=eviction.cause.name.lower())
+            await self.env.bulk.each(evict, self._pods_to_evict(eviction.node))
 
     async def _mark(self, intent: MarkNode) -> None:
         node = self._nodes.get(intent.node)
@@ -273,9 +269,8 @@ class NodeLifecycle(Controller):
             if wanted.status != node.status:
                 stored = await self.env.client.update_status(wanted)
                 wanted.metadata.resourceVersion = stored.metadata.resourceVersion
-            if wanted.spec != node.spec and (self._verdict(intent.node).health in _SILENT) == (
-                intent.health in _SILENT
-            ):
+            is_silent = self._verdict(intent.node).health in _SILENT
+            if wanted.spec != node.spec and is_silent == (intent.health in _SILENT):
                 await self.env.client.update(wanted)
         except FencedError:
             raise
@@ -377,7 +372,7 @@ class NodeLifecycle(Controller):
             if name not in self._by_name:
                 await self._delete(pod, "node no longer exists", metrics.NODE_DELETED)
 
-        await _all(remove, self._pods.by_index(BY_NODE, name))
+        await self.env.bulk.each(remove, self._pods.by_index(BY_NODE, name))
 
     # -- metrics and events ----------------------------------------------------------------------------------------
 
@@ -409,19 +404,3 @@ class NodeLifecycle(Controller):
 
 def _zone(node: Node | None) -> str:
     return node.metadata.labels.get(_ZONE_LABEL, "") if node is not None else ""
-
-
-async def _all(action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
-    """Act on all items with limited concurrency. If some fail, raise the first error after all have ended."""
-    rest, errors = iter(items), []
-
-    async def worker() -> None:
-        for item in rest:
-            try:
-                await action(item)
-            except Exception as error:  # noqa: BLE001 - raised again below
-                errors.append(error)
-
-    await asyncio.gather(*(worker() for _ in range(min(_PARALLEL, len(items)))))
-    if errors:
-        raise errors[0]
