@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.failure_timings import HUNG_S
-from controlplane.kube.objects import BAD_DISK, HUNG_DISK
+from controlplane.kube.objects import BAD_DISK
 
 __all__ = ["DiskCheck"]
 
@@ -72,7 +72,7 @@ class DiskCheck:
                 test.join((HUNG_S - _SLOW_S) / 2)
             if test.is_alive():
                 self._is_late = True
-                self.trouble = f"{BAD_DISK}: {self._folder} {HUNG_DISK} {HUNG_S:g} s"
+                self.trouble = f"{BAD_DISK}: {self._folder} has not answered for {HUNG_S:g} s"
             while test.is_alive() and not self._stopped.wait(_ACCEPT_S):
                 self._answer(listener)
             if self._stopped.wait(_SHORT_PAUSE_S if 0 < self._slow_tests < _SLOW_TESTS else _PAUSE_S):

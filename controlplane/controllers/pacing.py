@@ -19,7 +19,8 @@ __all__ = ["Pacing"]
 #: One key may use this share of the time, after a burst of work of this duration.
 _SHARE: Final = 0.1
 _BURST_S: Final = 0.25
-_REST_S_MIN, _REST_S_MAX = 0.001, 10.0
+_REST_S_MIN: Final = 0.001
+_REST_S_MAX: Final = 10.0
 
 T = TypeVar("T")
 

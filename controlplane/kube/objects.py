@@ -17,7 +17,6 @@ __all__ = [
     "BACKUP_HOOK",
     "BAD_DISK",
     "ENDED_BY_NODE",
-    "HUNG_DISK",
     "MIRROR_ANNOTATION",
     "OUT_OF_SERVICE",
     "REMOVAL_TAINT",
@@ -64,8 +63,6 @@ OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
 SHUTTING_DOWN: Final = "node is shutting down"
 #: The beginning of that message if the agent's disk hangs or refuses writes.
 BAD_DISK: Final = "the disk has failed"
-#: Words in that message if the disk only hangs, and so may still recover.
-HUNG_DISK: Final = "has not answered for"
 #: The condition of a node whose disk answers slowly. It has no taint, and exists only while it is true.
 SLOW_DISK: Final = "DiskSlow"
 #: The annotation of a Node with the port of its agent's metrics and health checks.

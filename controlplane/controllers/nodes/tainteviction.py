@@ -93,7 +93,8 @@ class TaintEviction(Controller):
         for pod in self._pods.by_index(BY_NODE, key):
             if (keeps_finished and pod_is_finished(pod)) or pod.metadata.HasField("deletionTimestamp"):
                 continue
-            left_s = until_lost_s = math.inf
+            left_s = math.inf
+            until_lost_s = math.inf
             for taint in taints:
                 together = (pod.metadata.uid, taint)
                 since[together] = before.get(together, now_s)

@@ -121,7 +121,9 @@ def _fullest(places: _Candidates, spreads: Sequence[_Spread]) -> Parts[_Place]:
     harms: dict[_Place, tuple[int, ...]] = {}
     for place, pods in places.items():
         yield
-        hard = soft = skews = 0
+        hard = 0
+        soft = 0
+        skews = 0
         for spread, fullest, domain in zip(spreads, most, place, strict=True):
             skew = 0 if domain is None else fullest - (spread.pods[domain] - 1)
             skews += skew

@@ -126,7 +126,8 @@ class PodTopologySpread(Plugin[_Constraints]):
 
     def _prefer_few(self, spread: _Spread, census: Census, eligible: int) -> Scores:
         by_count, counts = self._count(spread, census, eligible)
-        least, most = min(counts, default=0), max(counts, default=0)
+        least = min(counts, default=0)
+        most = max(counts, default=0)
         return points({most - count: there for count, there in by_count.items()}, 0, most - least)
 
     def _count(self, spread: _Spread, census: Census, eligible: int) -> tuple[Mapping[int, int], list[int]]:
