@@ -141,6 +141,9 @@ def _losses(outcome: ScaleOutcome) -> Iterator[_Check]:
         ("lost nodes", outcome.lost_nodes),
     ):
         yield _Check(not names, f"{what}: {len(names):,}{_some(names)}")
+    timings = [one for kind in (TimedKind.POD_START, TimedKind.DELETE) for one in outcome.timed(kind)]
+    if stuck := {one.name for one in timings if not one.finished and one.seconds >= _HUNG_S}:
+        yield _Check(False, f"operations on pods that never ended: {len(stuck):,}{_some(stuck)}")
     acknowledged = {write.name for write in outcome.timed(TimedKind.WRITE) if write.finished}
     lost = acknowledged - set(outcome.stored)
     text = f"acknowledged writes lost: {len(lost):,} of {len(acknowledged):,}{_some(lost)}"

@@ -52,6 +52,7 @@ LOSSES = [
     ({"stored": ("a", "c")}, "acknowledged writes lost: 1 of 2, such as b"),
     ({"changes_began_s": None}, "did not reach its size"),
     (instead(TimedKind.ROUTE, 10, 11, finished=False), "routes to a ready pod: not until the end"),
+    ({"timings": [*CALM, ProbeTiming(TimedKind.POD_START, "pod-1", 0, 600, finished=False)]}, "never ended: 1"),
     ({"lists_s": []}, "lists of all pods: inf"),
     (instead(TimedKind.CONTROL, 10, 10.1, finished=False), "work again after the last kill: not until the end"),
 ]
