@@ -336,7 +336,7 @@ async def test_a_failing_metric_clears_its_value_keeps_the_desired_replicas_and_
 async def test_a_change_that_a_window_has_limited_is_reported_as_a_rescale(site: Scaled) -> None:
     source, path = {"metric": {"name": "queue"}, "target": AVERAGE}, f"{EXTERNAL}/queue"
     await scale_by(site, "External", source, path, [{"value": "90"}])
-    site.documents[path] = {"items": [{"value": "10"}]}
+    site.documents[path] = {"items": [{"value": "50"}]}
     site.clock.advance(15)
     await site.live(0.2)
     assert (await site.replicas(), (await reasons(site))["AbleToScale"]) == (8, "SucceededRescale")
