@@ -67,6 +67,9 @@ _CHUNK_BYTES: Final = 128 * 1024
 _RECORD_COST_BYTES: Final = 128
 #: The cost of looking at one batch of keys, which may all be newer than the compact revision. So a chunk may be empty.
 _SEARCH_COST_BYTES: Final = 8 * 1024
+#: A longer record is spread over several chunks, because a snapshot file limits their size.
+_CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
+#: This limit does not apply to a remembered reply, which may contain all values of the store.
 _RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
 _ORDER: Final = b"HAURLDKESCZ"
 _EVENT: Final = ord("E")
@@ -129,8 +132,10 @@ def _chunks(keyspace: Keyspace, pin: Pin, records: Iterator[bytes]) -> Iterator[
         size += len(piece) + _RECORD_COST_BYTES if piece else _SEARCH_COST_BYTES
         if size >= _CHUNK_BYTES:
             chunk = b"".join(pieces)
-            digest.update(chunk)
-            yield chunk
+            for at in range(0, max(1, len(chunk)), _CHUNK_BYTES_MAX):
+                part = chunk[at : at + _CHUNK_BYTES_MAX]
+                digest.update(part)
+                yield part
             pieces, size = [], 0
     chunk = b"".join(pieces)
     digest.update(chunk)
@@ -324,7 +329,7 @@ class SnapshotReader:
                 at = after
                 continue
             order = _ORDER.find(kind)
-            if order < self._step or size > _RECORD_BYTES_MAX:
+            if order < self._step or (size > _RECORD_BYTES_MAX and kind != ord("D")):
                 raise CorruptStateError("snapshot: damaged record")
             self._step = order
             if after > end:

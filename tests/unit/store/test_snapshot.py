@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from hashlib import sha256
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -12,7 +13,10 @@ from hypothesis import strategies as st
 
 from controlplane.base.errors import CorruptStateError
 from controlplane.pb.etcd import rpc_pb2 as e
+from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
+from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import DedupRecord, StateHeader
+from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from controlplane.store.errors import CompactedError
 from controlplane.store.snapshot import MAGIC, load, record, restored_state
 from controlplane.store.store import Store
@@ -229,3 +233,28 @@ def test_the_hash_of_a_recent_revision_is_kept() -> None:
     assert driver.store.state_hash(2) == at_2
     assert driver.store.state_hash(3) == driver.store.state_hash() != at_2
     assert driver.store.state_hash(4) == ""
+
+
+def through_a_file(store: Store, path: Path) -> Store:
+    path.write_bytes(b"".join(encode_snapshot_file(SnapshotHeader(), store.snapshot())))
+    return restored(b"".join(read_snapshot_file(path)[1]))
+
+
+@pytest.mark.parametrize("limit", ["raft.snapshots.CHUNK_BYTES_MAX", "store.snapshot._RECORD_BYTES_MAX"])
+def test_a_huge_remembered_reply_is_saved_and_loaded(
+    limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: after a large delete with prev_kv, the next snapshot stopped the replica."""
+    monkeypatch.setattr(f"controlplane.{limit}", 5 << 20)
+    driver = Driver()
+    for number in range(6):
+        driver.put(b"k%d" % number, bytes(1 << 20))
+    driver.run(Command(delete_range=e.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)))
+    assert b"".join(through_a_file(driver.store, tmp_path / "file").snapshot()) == driver.snapshot()
+
+
+def test_a_file_may_contain_empty_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.store.snapshot._CHUNK_BYTES", 1)
+    driver = filled()
+    assert b"" in driver.store.snapshot()
+    assert b"".join(through_a_file(driver.store, tmp_path / "file").snapshot()) == driver.snapshot()
