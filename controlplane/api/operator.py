@@ -79,11 +79,12 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         """
         _check_administrator(self._store, context, "a snapshot of everything, password hashes included,")
         await self._raft.read_barrier(timeout_ms=_BARRIER_TIMEOUT_MS)
-        revision = self._store.revision
+        is_first = True
         async for data in self._part(request.prefixes) if request.prefixes else self._raft.snapshot_file():
             for start in range(0, len(data), _CHUNK_BYTES):
+                revision = self._store.revision if is_first else 0  # the snapshot may have waited for a large entry
+                is_first = False
                 yield operator_pb2.SnapshotChunk(data=data[start : start + _CHUNK_BYTES], revision=revision)
-                revision = 0
 
     async def _part(self, prefixes: Sequence[bytes]) -> AsyncIterator[bytes]:
         if len(prefixes) > _PREFIXES_MAX or not all(prefixes):
