@@ -11,8 +11,8 @@ other replicas.
   log before the answer, so that no later leader uses the old value.
 - Renewals that arrive together share one request to the leader and one confirmation. A renewal that needs more than
   this, such as a log entry, is then repeated alone, so that it does not delay the others.
-- Renewals are answered while a large log entry is applied, unless they need a log entry. Such a renewal does not see a
-  revocation that waits behind the large entry.
+- Renewals are answered while a large log entry is applied, unless they need a log entry. A renewal also waits if a
+  committed entry that is not applied yet may revoke its lease, because a faster replica may have applied that entry.
 - After the leader's process was suspended, or has applied one entry for long, it waits for renewals before it lets any
   lease expire.
 - An expiry is a command in the log that contains the leader's term. The store ignores the command of a deposed leader.
@@ -32,6 +32,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
+
+from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import Code, StatusError
@@ -92,6 +94,9 @@ class _Timers:
     next_checkpoint_s: float
     #: Leases with a pending checkpoint. A renewal of such a lease must be written to the log after the checkpoint.
     lowering: set[int] = field(default_factory=set)
+    #: Leases that the committed entries up to ``searched_index`` may revoke. Only unapplied entries are searched.
+    revoking: set[int] = field(default_factory=set)
+    searched_index: int = 0
 
 
 @dataclass(slots=True)
@@ -250,16 +255,34 @@ class Lessor:
             await self._raft.confirm_commits(timeout_ms=_EXPIRY_TIMEOUT_MS)
             if self._timers is not timers:
                 raise StatusError(Code.UNAVAILABLE, "etcdserver: leader changed")
+            self._search_revocations(timers)
             self._restart_timers(timers, ttls_s)
         answers = [ttls_s.get(lease_id, _NOT_RENEWED) for lease_id in ids]
         metrics.LEASE_RENEWED.inc(len(answers) - answers.count(_NOT_RENEWED))
         return _pack(answers)
 
+    def _search_revocations(self, timers: _Timers) -> None:
+        """Bring ``timers.revoking`` up to date. Each entry is read only once."""
+        if timers.revoking and self._raft.status().applied_index >= timers.searched_index:
+            timers.revoking.clear()
+        for index, payload in self._raft.unapplied_writes(timers.searched_index):
+            timers.searched_index = index
+            try:
+                command = Command.FromString(payload)
+            except DecodeError:
+                continue  # the store refuses this write
+            if command.HasField("lease_revoke"):
+                timers.revoking.add(command.lease_revoke.ID)
+            elif command.HasField("lease_expire"):
+                timers.revoking.add(command.lease_expire.id)
+            elif command.HasField("restore_commit"):
+                timers.revoking.update(timers.deadlines_s)
+
     def _restart_timers(self, timers: _Timers, ttls_s: dict[int, int]) -> None:
-        """Restart the timers of these leases. Revoked leases are removed from ``ttls_s``."""
+        """Restart the timers of these leases. Leases that have ended, or may be ending, are removed from ``ttls_s``."""
         now_s = self._clock.monotonic()
         for lease_id, ttl_s in list(ttls_s.items()):
-            if lease_id in timers.deadlines_s and lease_id != self._leases.ending:
+            if lease_id in timers.deadlines_s and lease_id not in timers.revoking and lease_id not in timers.expiring:
                 timers.deadlines_s[lease_id] = now_s + ttl_s
             else:
                 del ttls_s[lease_id]

@@ -45,6 +45,7 @@ from controlplane.raft.member_directory import address_of as address_of  # for p
 from controlplane.raft.member_requests import CHANNEL, MemberChanges
 from controlplane.raft.member_requests import ReplicaParts as ReplicaParts  # likewise
 from controlplane.raft.membership import Founding, Membership, membership_of, read_founding, write_founding
+from controlplane.raft.proposals import decode_batch
 from controlplane.raft.ready_loop import ReadyLoop
 from controlplane.raft.reserve import REFILL_S, LogReserve
 from controlplane.raft.snapshot_tasks import SnapshotTasks
@@ -643,6 +644,12 @@ class Replica:
     async def confirm_commits(self, *, timeout_ms: int) -> None:
         await self._read(timeout_ms, waits_for_large_entry=False)
 
+    def unapplied_writes(self, after: int) -> list[tuple[int, bytes]]:
+        engine = self._the_core().engine
+        entries = engine.entries(max(after, engine.applied_index) + 1, engine.commit_index + 1)
+        batches = [(index, decode_batch(command[1:])) for command, index, _ in entries if command[:1] == b"\x00"]
+        return [(index, proposal.payload) for index, batch in batches for proposal in batch.proposals]
+
     async def read_barrier(self, *, timeout_ms: int) -> int:
         return await self._read(timeout_ms, waits_for_large_entry=True)
 
@@ -719,11 +726,6 @@ class Replica:
     @property
     def is_learner(self) -> bool:
         return self._directory is not None and self._directory.is_learner
-
-    @property
-    def is_applying(self) -> bool:
-        """Whether this replica is in the middle of a large entry."""
-        return self._core is not None and self._core.engine.applying.is_paused
 
     @property
     def leads(self) -> bool:

@@ -261,7 +261,11 @@ class RaftHandle(Protocol):
 
     async def confirm_commits(self, *, timeout_ms: int) -> None:
         """Like :meth:`read_barrier`, but do not wait for a large entry that is being applied. So the state may lack
-        committed entries afterwards."""
+        committed entries afterwards: see :meth:`unapplied_writes`."""
+        ...
+
+    def unapplied_writes(self, after: int) -> list[tuple[int, bytes]]:
+        """The log index and the payload of each write after this index that is committed, but not applied here."""
         ...
 
     async def change_members(self, change: MemberChange, *, timeout_ms: int) -> tuple[Member, ...]:

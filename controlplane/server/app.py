@@ -448,13 +448,7 @@ class App:
             self._spawn(watch_loop(self._clock), "loop-lag")
             self._spawn(self._garbage.run(self._leader.leads), "garbage")
         patience_s = max(PATIENCE_S, 2 * self._config.election_ms_max / 1000)
-        proofs = follow_freshness(
-            self.backend.catch_up,
-            self._on_freshness,
-            self._machine_clock,
-            patience_s,
-            is_applying=lambda: isinstance(self.backend, EmbeddedBackend) and self.backend.raft.is_applying,
-        )
+        proofs = follow_freshness(self.backend.catch_up, self._on_freshness, self._machine_clock, patience_s)
         self._spawn(proofs, "freshness")
         self._spawn(self._keys.run(), "encryption-keys")
         self._spawn(self._own_keys.run(self._keys), "own-keys")

@@ -4,7 +4,7 @@ The replica proves once a second that it has every acknowledged write, as a line
 as long as an election. If it takes longer, the replica is stale until the next proof.
 
 A stale replica ends its watches, and their clients list again, which makes a slow cluster slower. So the limit grows
-while proofs are slow, and while the replica applies a large entry, for which the reads of all replicas wait.
+while proofs are slow. A proof does not wait for a large entry, because all replicas apply it at the same time.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ async def follow_freshness(
     report: Callable[[str], Awaitable[None]],
     clock: Clock,
     patience_s: float = PATIENCE_S,
-    is_applying: Callable[[], bool] = lambda: False,
 ) -> None:
     """Run until cancelled.
 
@@ -46,16 +45,14 @@ async def follow_freshness(
             in milliseconds, and raises StatusError.
         report: gets the result of each proof: why the replica is stale, or an empty string.
         patience_s: the usual time limit of a proof.
-        is_applying: returns whether the replica is in the middle of a large entry.
     """
-    was_stale, last_s = False, 0.0
+    was_stale = False
+    last_s = 0.0
     patience = Patience(longest_s=_PATIENCE_S_MAX)
     while True:
         began_s = clock.monotonic()
         patience.answered(_STEPS * slow_step_s(began_s), began_s)
         why = await _prove(catch_up, clock, patience.limit_s(patience_s, began_s))
-        while why and is_applying() and clock.monotonic() - began_s < _PATIENCE_S_MAX:
-            why = await _prove(catch_up, clock, patience_s)
         took_s = 0.0 if why else clock.monotonic() - began_s
         # One slow proof has waited for an election, or for the end of a fault.
         patience.answered(min(took_s, last_s), clock.monotonic())

@@ -93,8 +93,6 @@ class Leases:
         self.epoch = 0
         #: All leases by id. Other modules may only read this table.
         self.by_id: dict[int, Lease] = {}
-        #: The id of the lease whose keys are being deleted, or 0.
-        self.ending = 0
         self._listeners: list[LeaseListener] = []
 
     def get(self, id: int) -> Lease | None:
@@ -121,7 +119,6 @@ class Leases:
 
     def revoke(self, id: int) -> None:
         """Remove a lease whose keys are already deleted."""
-        self.ending = 0
         self._tell(LeaseChangeKind.REVOKED, self.by_id.pop(id))
 
     def checkpoint(self, id: int, remaining_ttl_s: int) -> None:
@@ -142,7 +139,6 @@ class Leases:
         """Take over the leases of a restored snapshot. The listeners stay."""
         self.by_id = leases
         self.epoch = epoch
-        self.ending = 0
         self._tell(LeaseChangeKind.RESTORED, None)
 
     def _tell(self, kind: LeaseChangeKind, lease: Lease | None) -> None:

@@ -326,7 +326,6 @@ class Store:
         lease = self.leases.get(id)
         if lease is None:
             raise errors.lease_not_found()
-        self.leases.ending = id
         for key in in_steps(in_order(lease.unsorted_keys)):
             self._keyspace.delete(key)
         let_others_run()  # many leases may expire in one entry

@@ -168,6 +168,9 @@ class FakeRaft:
     async def confirm_commits(self, *, timeout_ms: int) -> None:
         await self.read_barrier(timeout_ms=timeout_ms)
 
+    def unapplied_writes(self, after: int) -> list[tuple[int, bytes]]:
+        return []
+
     async def change_members(self, change: MemberChange, *, timeout_ms: int) -> tuple[Member, ...]:
         """Change the member list. Added members exist only in this list, and nothing is replicated to them."""
         paper, members = self._shared.paper, {m.id: m for m in self.status().members}

@@ -60,7 +60,7 @@ def _begin_revoke(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> SimNode:
     shrink_slices(monkeypatch)
     monkeypatch.setattr("tests.sim.loop._ROUND_S", 0.01)
     stage.start(leader, lambda kv: kv.lease_revoke(e.LeaseRevokeRequest(ID=1)))
-    stage.until(lambda: all(node.machine.store.leases.ending for node in stage.nodes))
+    stage.until(lambda: all(node.machine.store.is_mid_entry for node in stage.nodes))
     return leader
 
 
@@ -99,6 +99,18 @@ def test_raft_reads_and_renewals_go_on_during_a_long_revocation(monkeypatch: pyt
         assert [node.core.engine.term for node in stage.nodes] == [term] * 3
         assert 2 in leader.machine.store.leases
         assert (doomed[0].TTL, fresh, read[0].count) == (0, [None], 0)
+
+
+def test_a_renewal_sees_a_revocation_that_waits_behind_a_long_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A faster replica may have acknowledged the revocation, and another client may then hold the lease's lock."""
+    with Stage() as stage:
+        stage.ask(stage.leader(), lambda kv: kv.lease_grant(e.LeaseGrantRequest(ID=2, TTL=600)))
+        leader = _begin_revoke(stage, monkeypatch)
+        stage.start(leader, lambda kv: kv.lease_revoke(e.LeaseRevokeRequest(ID=2)))
+        stage.until(lambda: leader.core.engine.commit_index > leader.core.engine.applied_index + 1)
+        renewed = _patiently(leader, lambda: leader.kv.lessor.keep_alive(2, timeout_ms=20_000))
+        stage.until(lambda: bool(renewed))
+        assert renewed == [0]
 
 
 def test_a_lease_whose_client_waits_for_a_long_entry_does_not_expire(monkeypatch: pytest.MonkeyPatch) -> None:

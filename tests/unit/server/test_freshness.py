@@ -60,7 +60,7 @@ async def test_a_process_that_was_paused_tries_again_before_it_ends_its_watches(
     assert set(reports) == {""}
 
 
-async def reports_of(durations_s, seconds, is_applying=lambda: False):
+async def reports_of(durations_s, seconds):
     """Return the times at which the replica was stale, if each proof succeeds after the next of these durations."""
     clock, stale_s, durations = VirtualClock(), [], iter(durations_s)
     zero_s = clock.monotonic()
@@ -78,7 +78,7 @@ async def reports_of(durations_s, seconds, is_applying=lambda: False):
         if why:
             stale_s.append(clock.monotonic() - zero_s)
 
-    following = asyncio.create_task(follow_freshness(catch_up, report, clock, is_applying=is_applying))
+    following = asyncio.create_task(follow_freshness(catch_up, report, clock))
     await clock.run_for(seconds)
     following.cancel()
     return stale_s
@@ -91,10 +91,6 @@ async def test_the_limit_of_a_proof_grows_with_slow_proofs_and_shrinks_again():
 
 async def test_one_election_does_not_extend_the_limit():
     assert await reports_of([0, 2, 0, 4], 10)
-
-
-async def test_a_large_entry_makes_a_replica_stale_only_after_half_a_minute():
-    assert 30 <= (await reports_of([100], 40, is_applying=lambda: True))[0] < 34
 
 
 @pytest.mark.slow
