@@ -455,6 +455,7 @@ class Agent:
         try:
             await run_until_first(
                 _never_ends(session),
+                self.session.follow_conditions(),
                 self.pods.run(),
                 self._objects.run(self.pods.workers.keys, self.pods.refresh_volumes, lambda: self.session.slack_s),
                 self._volumes.run(),

@@ -37,7 +37,7 @@ from node.storage.pod_sources import (
 
 __all__ = ["PodObjects"]
 
-#: The pause between two pods in an update of all volumes.
+#: The pause between two pods in an update of all volumes, if their objects must be read from the API.
 _NEXT_POD_S: Final = 0.05
 
 
@@ -92,8 +92,9 @@ class PodObjects(ApiSources):
             sources = _ViewSources(self)
             for uid in list(uids()):
                 await refresh(uid, sources)
-                if await wait_event(self._has_outdated, self._clock, _NEXT_POD_S):
-                    await asyncio.sleep(0)
+                await asyncio.sleep(0)
+                if POD_OBJECTS not in self._view.topics:
+                    await wait_event(self._has_outdated, self._clock, _NEXT_POD_S)
 
     def next_change(self, pod: Pod) -> asyncio.Event | None:
         """Return an event that is set when an object changes that the pod has read. None: the view does not tell."""
