@@ -414,10 +414,15 @@ class Sessions(node_pb2_grpc.NodesServicer):
                     for session in self._sessions.values():
                         session.replicas_changed(endpoints)
                 self._judge_silence(has_stalled=stopwatch.read(self._clock.monotonic()) >= step_s)
-                for session in () if self._reporter.allows_slack else self._sessions.values():
-                    session.withdraw_slack()
                 if not self._closing:
-                    deliveries.create_task(self._reporter.deliver(self._report))
+                    deliveries.create_task(self._deliver_report())
+
+    async def _deliver_report(self) -> None:
+        """Send one report. If the leader allows no slack, the agents must learn that at once."""
+        await self._reporter.deliver(self._report)
+        if not self._reporter.allows_slack:
+            for session in self._sessions.values():
+                session.withdraw_slack()
 
     def _judge_silence(self, *, has_stalled: bool) -> None:
         """Close the sessions that have been silent for very long, unless this replica is late itself."""
