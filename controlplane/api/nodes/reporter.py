@@ -171,6 +171,8 @@ class SessionReporter:
             await self._clock.sleep(2 * _RETRY_S)
 
     async def _judge(self, stopwatch: Stopwatch, overdue_s: float, enough: int) -> None:
+        """The lack of a leader accuses nobody, and the fence of volumes depends on it. So it is judged in real time."""
+        last_delivery_s = self._clock.monotonic() - overdue_s
         while True:
             await self._clock.sleep(_RETRY_S)
             now_s = self._clock.monotonic()
@@ -181,7 +183,7 @@ class SessionReporter:
             if counted_s - leaderless_s >= limit_s:
                 is_isolated = counted_s - leaderless_s >= self._patience.limit_s(limit_s, now_s)
                 self._conclude(HeartbeatAck.CUT_OFF, is_isolated=is_isolated)
-            elif counted_s + overdue_s >= limit_s:
+            elif now_s - last_delivery_s >= limit_s:
                 self._conclude(HeartbeatAck.NO_LEADER, is_isolated=False)
 
     def _conclude(self, contact: HeartbeatAck.LeaderContact.ValueType, *, is_isolated: bool) -> None:

@@ -71,6 +71,15 @@ async def test_on_an_external_etcd_one_silent_replica_may_lead(trio: Rig) -> Non
     assert contact(new) == HeartbeatAck.CUT_OFF
 
 
+async def test_a_late_replica_admits_in_time_that_it_reaches_no_leader(trio: Rig) -> None:
+    """Regression: its own delays stretched that time, and so the time until its agents fenced their volumes."""
+    trio.replicas[2].sessions._reporter._slack_s = lambda: 9.5
+    _, new = await two_agents(trio)
+    trio.cut_off(2)
+    await trio.pass_time(13, 1.0, new)
+    assert contact(new) == HeartbeatAck.NO_LEADER
+
+
 async def test_a_replica_claims_a_leader_again_only_after_it_has_caught_up(trio: Rig) -> None:
     _, new = await two_agents(trio)
     lose_leader(trio)
