@@ -454,6 +454,7 @@ class _OpenSession:
                     if session.outbox.ack(message.status_ack.sequence) and self._batch_sent_s is not None:
                         self._note_delay(session._statuses, self._batch_sent_s)
                         self._batch_sent_s = None
+                        session._digest = b""  # it may describe a snapshot that lacks these statuses
                         session._changed.set()
                         session._to_send.set()
                 case _:

@@ -169,6 +169,17 @@ async def test_a_move_names_the_digest_of_the_assignments(world: World) -> None:
     assert world.holder.all("hello")[0].assignments_digest == b"pods"
 
 
+async def test_a_digest_from_before_a_stored_status_is_not_used(world: World) -> None:
+    """Regression: after a restore to the state of that digest, the agent got no list, and the status stayed lost."""
+    world.set_all(digest=b"pending", slack_ms=9_500, pods=[Pod(metadata={"uid": "a"}, status={"phase": "Pending"})])
+    await world.run_for(1)
+    world.session.report(running("a"))
+    await world.run_for(1)
+    world.holder.kill()
+    await world.run_for(6)
+    assert world.holder.all("hello")[0].assignments_digest == b""
+
+
 async def test_a_hello_is_repeated_if_pods_arrive_after_it(world: World) -> None:
     """The new replica would never remove a pod that only the former one has assigned."""
     former = world.replicas[0]
