@@ -84,8 +84,6 @@ def parse_endpoints(text: str) -> list[str]:
 
 #: The most endpoints that a pool learns. A cluster has a few replicas, but may replace them many times.
 _ENDPOINTS_MAX = 64
-#: The time that calls get to end after their channel was replaced. It is longer than their timeout.
-_GRACE_S = 60.0
 #: The longest silence of a replica after which a stream asks another one. Each further replica is asked this much
 #: later, because a question may cost a handshake.
 _SILENCE_MAX_S: Final = 8.0
@@ -157,18 +155,21 @@ class EndpointPool:
 
     def failed(self, endpoint: str) -> None:
         """Report that an endpoint did not answer. The pool switches to the next one, unless another call already caused
-        that.
-
-        If the client certificate was renewed, new connections use the new one from now on, because the replica may have
-        refused the old one.
-        """
-        if (shown := credentials_now(self._credentials)) is not self._shown:
-            self._shown = shown
-            self._outdated += self._channels.values()
-            self._channels.clear()
+        that. A channel that cannot connect is closed, because it would try again without a caller."""
+        self.use_current_credentials()  # the replica may have refused the old ones
+        channel = self._channels.get(endpoint)
+        if channel is not None and channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            self.renew(endpoint)
         if endpoint == self.current:
             self._current = (self._current + 1) % len(self._endpoints)
             self.switches += 1
+
+    def use_current_credentials(self) -> None:
+        """Use new connections for further calls if the certificate or the authorities have changed."""
+        if (shown := credentials_now(self._credentials)) is not self._shown:
+            self._shown = shown
+            for endpoint in list(self._channels):
+                self.renew(endpoint)
 
     def settle_on(self, endpoint: str) -> None:
         """Use this endpoint now, and after it the others in a random order. So the clients of a failed replica do not
@@ -183,7 +184,7 @@ class EndpointPool:
             self._outdated.append(self._channels.pop(endpoint))
         for channel in [one for one in self._outdated if one.get_state() is not grpc.ChannelConnectivity.READY]:
             self._outdated.remove(channel)
-            closing = asyncio.create_task(channel.close(_GRACE_S))
+            closing = asyncio.create_task(channel.close(math.inf))  # it waits for open calls
             self._closing[closing] = channel
             closing.add_done_callback(self._closing.pop)
 
@@ -238,7 +239,8 @@ class EndpointPool:
                     if self.channel(endpoint).get_state() is grpc.ChannelConnectivity.READY:
                         self.renew(endpoint)  # the address may be that of a load balancer
                 elif not own.done():
-                    others = [one for one in self._endpoints if one != endpoint]
+                    position = self._endpoints.index(endpoint)
+                    others = self._endpoints[position + 1 :] + self._endpoints[:position]  # as a session tries them
                     pings = (self._ping(one, number * _SILENCE_MAX_S) for number, one in enumerate(others))
                     await run_until_first(asyncio.wait({own}), *pings)
                 if self._heard_s.get(endpoint, -math.inf) < began_s:

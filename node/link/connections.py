@@ -83,19 +83,17 @@ class Connections:
             self._attempts.popitem()[1].cancel()
 
     async def _attempt(self, endpoint: str) -> SessionEndedError | None:
+        self._pool.use_current_credentials()
         channel = self._pool.channel(endpoint)
-        # A channel that has failed for another caller shows that until it is ready, also during its next handshake.
-        is_retrying = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
         try:
-            while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
-                if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                    if not is_retrying:
-                        self._pool.renew(endpoint)
-                    self._pool.failed(endpoint)
-                    return RefusedError(f"the connection to {endpoint} was refused")
-                await channel.wait_for_state_change(state)
-            why = await why_replica_is_too_old(channel, endpoint, self._credentials)
-        except grpc.aio.UsageError as error:
+            with stream_errors():
+                while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+                    if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                        self._pool.failed(endpoint)
+                        return RefusedError(f"the connection to {endpoint} was refused")
+                    await channel.wait_for_state_change(state)
+                why = await why_replica_is_too_old(channel, endpoint, self._credentials)
+        except SessionEndedError as error:
             why = str(error)
         return SessionEndedError(f"{endpoint}: {why}") if why else None
 
@@ -104,8 +102,9 @@ async def is_ready(channel: grpc.aio.Channel, clock: Clock, limit_s: float) -> b
     """Return whether a replica says within the limit that it is ready."""
     health: Any = health_pb2_grpc.HealthStub(channel)
     try:
-        answer = await within(clock, limit_s, health.Check(health_pb2.HealthCheckRequest(service=_NODES_SERVICE)))
-    except (grpc.aio.AioRpcError, grpc.aio.UsageError, TimeoutError) as error:
+        with stream_errors():
+            answer = await within(clock, limit_s, health.Check(health_pb2.HealthCheckRequest(service=_NODES_SERVICE)))
+    except (SessionEndedError, TimeoutError) as error:
         log.debug("event=readiness_unknown reason=%r", error)
         return False
     return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
@@ -122,3 +121,8 @@ def stream_errors() -> Iterator[None]:
         raise SessionEndedError(f"{error.code().name}: {error.details()}") from error
     except (grpc.aio.UsageError, asyncio.InvalidStateError) as error:
         raise SessionEndedError(f"stream closed: {error}") from error
+    except asyncio.CancelledError:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        raise SessionEndedError("the connection was closed") from None  # gRPC has cancelled only the call

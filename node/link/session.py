@@ -33,6 +33,7 @@ import grpc
 
 from controlplane.base import failure_timings
 from controlplane.base.backoff import Backoff
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.patience import Patience, Stopwatch, within
@@ -248,7 +249,8 @@ class AgentSession:
             search.cancel()
             await asyncio.gather(search, return_exceptions=True)
             if self._owns_pool:
-                await self._pool.close()
+                with keep_cancellation():
+                    await self._pool.close()
 
     async def _hold(self, session: _OpenSession, search: asyncio.Task[_OpenSession | None]) -> bool:
         """Run a session until it ends, or until the search has found a better one. Return whether the replica has
@@ -287,7 +289,8 @@ class AgentSession:
     async def _try_in_turn(self, endpoints: Sequence[str]) -> _OpenSession | None:
         """Return a new session. Return None if the open session has recovered, or the agent gives up its goodbye."""
         backoff = Backoff(self._rand, base_s=0.1, cap_s=RETRY_CAP_S)
-        attempts = refusals = 0
+        attempts = 0
+        refusals = 0
         while True:
             if self._open is not None:
                 await self._open.excuse_slow_statuses()
@@ -386,7 +389,8 @@ class _OpenSession:
         #: Statuses wait for the first assignments. These show which statuses are stored, and adopted pods may learn
         #: from them that they are ready.
         self._has_assignments = False
-        self._said_goodbye = self._has_slack = False
+        self._said_goodbye = False
+        self._has_slack = False
         # grpc.aio allows one write at a time on a stream, and a paused replica can block a write.
         self._outgoing: asyncio.Queue[AgentMessage] = asyncio.Queue()
 

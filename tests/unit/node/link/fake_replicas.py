@@ -72,7 +72,7 @@ class Stream:
         except asyncio.CancelledError:
             self.cancel()
             raise
-        if isinstance(answer, Exception):
+        if isinstance(answer, BaseException):
             raise answer
         return answer
 

@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
+import grpc
 import pytest
 
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, PodStatusReport, ReplicaMessage
@@ -75,6 +76,23 @@ async def test_a_node_that_becomes_unable_to_run_pods_says_so_before_its_next_he
     await world.run_for(0.6)
     following.cancel()
     assert [beat.not_ready for beat in world.all("heartbeat")] == ["", "container runtime is down"]
+
+
+async def test_a_session_moves_if_grpc_cancels_its_call(world: World) -> None:
+    """Regression: when its channel was closed, the agent ended with CancelledError and no message."""
+    await world.run_for(1)
+    world.holder.streams[0].answers.put_nowait(asyncio.CancelledError())
+    assert await world.seconds_until_move() < 1
+
+
+async def test_a_new_session_uses_the_renewed_certificate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: it used an open connection, whose certificate the replica might refuse at each call."""
+    await world.run_for(1)
+    channels = [world.session._pool.channel(replica.name) for replica in world.replicas]
+    monkeypatch.setattr("controlplane.client.endpoints.credentials_now", lambda _: "renewed")
+    world.holder.streams[0].answers.put_nowait(grpc.aio.EOF)
+    await world.seconds_until_move()
+    assert world.session._open.channel not in channels
 
 
 async def test_statuses_wait_for_the_first_assignments(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

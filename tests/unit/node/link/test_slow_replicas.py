@@ -194,13 +194,13 @@ async def test_a_hello_is_repeated_if_pods_arrive_after_it(world: World) -> None
     assert world.holder.all("hello")[-1].assignments_digest == b""
 
 
-async def watch_for(world: World, seconds: float) -> bool:
-    """Return whether a stream on the first replica has been ended after this time."""
+async def watch_for(world: World, seconds: float, endpoint: str = "r1") -> bool:
+    """Return whether a stream on a replica has been ended after this time."""
     answer: asyncio.Future[None] = asyncio.Future()
     call = SimpleNamespace(cancel=answer.cancel, add_done_callback=answer.add_done_callback)
 
     async def read() -> None:
-        with world.session._pool.watching("r1", cast(Any, call)):
+        with world.session._pool.watching(endpoint, cast(Any, call)):
             await answer
 
     reading = asyncio.create_task(read())
@@ -216,3 +216,15 @@ async def test_a_stream_leaves_a_silent_replica_only_if_another_one_answers(worl
     assert not await watch_for(world, 30)
     world.replicas[0].answer_s = math.inf
     assert await watch_for(world, 2.1)
+
+
+async def test_a_stream_asks_the_replica_that_the_session_tries_next(world: World) -> None:
+    """Regression: it asked the replica that both had just left, which then paid for a third handshake."""
+    await world.run_for(1)
+    world.set_all(handshake_s=8, answer_s=8)
+    world.holder.streams[0].answers.put_nowait(grpc.aio.EOF)
+    pool = world.session._pool
+    pool.renew("r1")
+    pool.failed("r1")
+    await watch_for(world, 5, pool.current)
+    assert [replica.handshakes for replica in world.replicas] == [1, 1, 1]
