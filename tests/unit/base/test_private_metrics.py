@@ -27,7 +27,7 @@ PRIVATE = [
 @pytest.mark.parametrize(("groups", "shown"), [(None, PUBLIC), ((), PUBLIC), ((METRICS_READERS,), PUBLIC + PRIVATE)])
 async def test_only_a_reader_of_metrics_gets_the_series_that_name_objects(tmp_path, groups, shown) -> None:
     async def series() -> bytes:
-        return "".join(f"{line}\n" for line in PUBLIC + PRIVATE).encode()
+        return "".join(f"# HELP m{n} A metric.\n{line}\n" for n, line in enumerate(PUBLIC + PRIVATE)).encode()
 
     pki = Pki.create(tmp_path)
     tls = Reloader(pki.ensure(member("r1"), ["127.0.0.1"])).server("http/1.1")
