@@ -70,7 +70,8 @@ class _GrpcCaller:
 
     async def call(self, method: str, payload: bytes) -> bytes:
         request = manager_pb2.ManagerCall(manager=self._name, method=method, payload=payload)
-        is_report, began_s = method == "Report", self._clock.monotonic()
+        is_report = method == "Report"
+        began_s = self._clock.monotonic()
         limit_s = self._patience.limit_s(_REPORT_S, began_s) if is_report else _CALL_S
         try:
             answer = await self._stub.Call(request, timeout=limit_s)

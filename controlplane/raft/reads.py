@@ -74,7 +74,8 @@ class Reads:
         """``first_seq`` must differ between two runs of a replica, because an answer to a request of an earlier run
         does not cover the reads of this run."""
         self._voters = frozenset(peer_ids)
-        self._usual_resend_s = self._resend_s = 2 * config.heartbeat_ms / 1000
+        self._usual_resend_s = 2 * config.heartbeat_ms / 1000
+        self._resend_s = self._usual_resend_s
         self._seq = itertools.count(first_seq)
         self._order = itertools.count()
         self._waiting: list[_Waiter] = []

@@ -54,9 +54,10 @@ _CHECK_KEYS_S: Final = 1.0
 #: The usual and the longest time limit of a call to another replica.
 _CALL_S: Final = 0.7
 _CALL_S_MAX: Final = 15.0
-_ANSWER_MS_MAX: Final = 120_000
 #: A manager is replaced if its replica misses that limit this often in a row, or at once if the link breaks.
 _MISSES_MAX: Final = 2
+#: The link's own limit for such a call. It also runs while this replica is late, so it is far longer.
+_ANSWER_MS_MAX: Final = 120_000
 _RETRY_S: Final = 0.05
 #: A replica that no longer leads learns this within this time.
 _REFUSED_S: Final = 1.0
@@ -307,7 +308,8 @@ class Appointer:
         release has no managers."""
         if all(member.name != name for member in self._group.status().members):
             return None  # a manager without a replica, which has stopped reporting
-        began_s, wait_s = self._clock.monotonic(), request.wait_ms / 1000
+        began_s = self._clock.monotonic()
+        wait_s = request.wait_ms / 1000
         self._patience.answered(slow_step_s(began_s), began_s)
         # A missed limit does not end the call, because a second one would only wait behind it.
         limit_s = wait_s + misses_max * self._patience.limit_s(_CALL_S, began_s)

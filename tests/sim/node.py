@@ -130,7 +130,8 @@ class SimNode:
         self.sync_s = sync_s
         #: The duration of disk operations while the disk is slow, also after a restart. None: the disk is not slow.
         self.slow_sync_s: tuple[float, float] | None = None
-        self._slowdown, self._slow_step_s = 1.0, 0.0
+        self._slowdown = 1.0
+        self._slow_step_s = 0.0
         #: The number of messages that were handled during a slow sync, by the replica's role at that time.
         self.during_sync: Counter[RaftRole] = Counter()
         self._breakage = breakage
