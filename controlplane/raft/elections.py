@@ -143,7 +143,7 @@ class LeaderWatch:
     """Tracks whether the leader is alive, as far as this replica's clock and links show.
 
     Args:
-        timeouts: a leader counts as alive for the shortest election timeout after its last message.
+        timeouts: says how long a leader counts as alive after its last message.
         grace_s: for this time after a leader was reported dead, its messages do not show that it is alive, because it
             may have sent them before its death.
     """
@@ -188,10 +188,11 @@ class LeaderWatch:
     def alive(self, term: int) -> bool:
         """Whether the leader of ``term`` may still lead."""
         heard_term, leader = self.heard
+        now = self._clock.monotonic()
         return (
             heard_term == term
             and leader not in self._died_at
-            and self._clock.monotonic() - self._heard_at < self._timeouts.usual_s * self._timeouts.factor
+            and now - self._heard_at < self._timeouts.leader_silence_s(now)
         )
 
 
@@ -451,7 +452,7 @@ class Elections:
             self._pre_votes.close()
         if granted and not self._pre_votes.open:
             self._give_way()
-        elif is_vacant and not granted and self._is_electing():
+        elif is_vacant and not granted and (self._is_electing() or self._waits_longer()):
             engine.election_deadline = _AT_ONCE_S
         reply = raft_pb2.PreVoteReply(seq=ask.seq, granted=granted)
         self._send(peer_id, raft_pb2.RaftMessage(term=engine.term, pre_vote_reply=reply))
@@ -539,6 +540,11 @@ class Elections:
             and self._engine.role is RaftRole.FOLLOWER
             and self._pre_votes.rounds <= _RETRIES_HASTENED
         )
+
+    def _waits_longer(self) -> bool:
+        """Whether this follower still waits for its leader, with a stretched timeout."""
+        engine = self._engine
+        return engine.timeouts.factor > 1 and engine.leader_node is not None and self.follows(engine.leader_node)
 
     def _standing(self) -> tuple[int, int]:
         last_index = self._engine.last_index

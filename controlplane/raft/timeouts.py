@@ -1,8 +1,9 @@
 """Stretches Raft's timeouts while a voter is slow, by the rule of ``base.patience``.
 
-Each replica measures the delay of its own event loop, and writes it into its messages. The leader passes the longest
-delay on to all followers. So all replicas stretch their timeouts by the same factor, and the leader usually still steps
-down before a follower stands. A dead or frozen replica reports nothing, so its silence stretches no timeout.
+Each replica measures the delay of its own event loop, and writes it into its messages. A replica stretches its timeouts
+by its own delays, and by those of the voters that it hears. Followers hear each other only in an election, so a slow
+follower does not make a quick one wait for a dead leader. A dead or frozen replica reports nothing, so its silence
+stretches no timeout.
 
 A quota of processor time predicts delays before the first one happens. A follower heeds its quota only as far as the
 leader has one too. So a throttled leader is replaced as fast as ever if its followers can do better.
@@ -44,7 +45,8 @@ class Timeouts:
     def __init__(self, usual_s: float, on_change: Callable[[float], None]) -> None:
         self.usual_s = usual_s
         self._on_change = on_change
-        self._patience = Patience(longest_s=_LONGEST_S)
+        self._own = Patience(longest_s=_LONGEST_S)
+        self._peers = Patience(longest_s=_LONGEST_S)
         self.factor = 1.0
         #: The delay that this replica writes into its messages. 0 while all timeouts are the usual ones.
         self.delay_ms = 0
@@ -57,23 +59,32 @@ class Timeouts:
         self.slow_step_ms = round(1000 * min(slow_step_s, _LONGEST_S / _SLOW_STEPS))
         if leads:
             self.leaders_slow_step_ms = math.inf
-        self._observe(delay_s, now_s)
+        self._own.answered(delay_s, now_s)
+        self._update(now_s)
         self.delay_ms = round(1000 * min(delay_s, _LONGEST_S)) if self.factor > 1 else 0
 
-    def reported(self, delay_ms: int, now_s: float, *, passes_on: bool) -> None:
-        """Record a voter's delay. Only the leader passes it on, because an echo would keep the timeouts long."""
-        self._observe(delay_ms / 1000, now_s)
-        if passes_on:
-            self.delay_ms = max(self.delay_ms, delay_ms)
+    def reported(self, delay_ms: int, now_s: float) -> None:
+        """Record a voter's delay. It is never passed on, so timeouts cannot keep each other long."""
+        self._peers.answered(delay_ms / 1000, now_s)
+        self._update(now_s)
+
+    def leader_silence_s(self, now_s: float) -> float:
+        """Return the silence of its leader after which this replica supports another candidate. Its own past delays do
+        not count, because a quick candidate may need its vote."""
+        return max(self._peers.limit_s(self.usual_s, now_s), self._predicted_s()) + self.delay_ms / 1000
 
     def round_trip_s(self, usual_s: float, now_s: float) -> float:
         """Return the limit that replaces ``usual_s`` for an exchange in which both replicas may be delayed."""
-        return 2 * max(self._patience.limit_s(usual_s / 2, now_s), _SLOW_STEPS * self.slow_step_ms / 1000)
+        return 2 * max(self._observed_s(usual_s / 2, now_s), _SLOW_STEPS * self.slow_step_ms / 1000)
 
-    def _observe(self, delay_s: float, now_s: float) -> None:
-        self._patience.answered(delay_s, now_s)
-        predicted_s = _SLOW_STEPS * min(self.slow_step_ms, self.leaders_slow_step_ms) / 1000
-        factor = max(self._patience.limit_s(self.usual_s, now_s), predicted_s) / self.usual_s
+    def _observed_s(self, usual_s: float, now_s: float) -> float:
+        return max(self._own.limit_s(usual_s, now_s), self._peers.limit_s(usual_s, now_s))
+
+    def _predicted_s(self) -> float:
+        return _SLOW_STEPS * min(self.slow_step_ms, self.leaders_slow_step_ms) / 1000
+
+    def _update(self, now_s: float) -> None:
+        factor = max(self._observed_s(self.usual_s, now_s), self._predicted_s()) / self.usual_s
         if factor != self.factor:
             self.factor = factor
             self._on_change(factor)

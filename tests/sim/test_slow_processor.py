@@ -80,6 +80,36 @@ def test_a_quota_of_one_replica_does_not_delay_a_fail_over(throttled: str) -> No
         assert fail_over_s(stage, lambda node: node.pause(9)) < _FAIL_OVER_S
 
 
+@pytest.mark.parametrize("size", [3, 5])
+def test_past_delays_of_one_follower_do_not_delay_a_fail_over(size: int) -> None:
+    with Stage(size=size) as stage:
+        stage.others(stage.leader())[0].loop.work(2.5)
+        stage.run(6)
+        assert fail_over_s(stage, lambda node: node.pause(30)) < _FAIL_OVER_S
+
+
+def test_a_follower_that_was_late_stands_soon_if_only_its_log_is_complete() -> None:
+    with Stage() as stage:
+        leader = stage.leader()
+        late, behind = stage.others(leader)
+        late.loop.work(2.5)
+        stage.run(6)
+        stage.net.cut(leader.name, behind.name)
+        stage.fill(1, leader)
+        assert fail_over_s(stage, lambda node: node.pause(30)) < _FAIL_OVER_S
+
+
+def test_a_leader_waits_for_the_late_follower_that_it_needs() -> None:
+    with Stage() as stage:
+        leader, before = stage.leader(), term(stage)
+        late, dead = stage.others(leader)
+        late.loop.work(1)
+        stage.run(2)
+        dead.crash(power=True)
+        load(stage, 10, 1, [late])
+        assert (leader.leads, term(stage)) == (True, before)
+
+
 def test_timeouts_follow_growing_delays_without_a_quota() -> None:
     with Stage() as stage:
         before = term(stage)

@@ -291,8 +291,8 @@ class RaftMessage(_message.Message):
     term: _builtins.int
     """The sender's term when it was produced. Answers of another term are dropped."""
     delay_ms: _builtins.int
-    """How late the sender's event loop is; from a leader: that of the slowest voter. The receiver stretches its timeouts.
-    0: nobody is slow, or the sender is of release 0.9.0 or earlier.
+    """How late the sender's event loop is. The receiver stretches its timeouts.
+    0: the sender is not slow, or is of release 0.9.0 or earlier.
     """
     slow_step_ms: _builtins.int
     """How long one step of the sender can take under its quota of processor time. 0: it has none, or does not say."""
