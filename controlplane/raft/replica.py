@@ -584,7 +584,7 @@ class Replica:
             if peer_id == engine.leader_node:
                 engine.timeouts.leaders_slow_step_ms = message.slow_step_ms
             if message.delay_ms and peer_id in engine.voters:
-                engine.timeouts.reported(message.delay_ms, self._clock.monotonic(), passes_on=engine.is_leader)
+                engine.timeouts.reported(message.delay_ms, self._clock.monotonic())
             self._loop.receive(peer_id, message, size_bytes)
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
             self._fail(error)
