@@ -268,8 +268,8 @@ class Hello(_message.Message):
     chooses_replica: _builtins.bool
     """Whether the agent follows `leader_contact` in HeartbeatAck. Then a replica that is cut off keeps the session."""
     assignments_digest: _builtins.bytes
-    """As in the last HeartbeatAck that had one, unless Assignments have arrived since. If it still describes the node's
-    pods, the replica does not list them again.
+    """As in the last HeartbeatAck that had one, unless Assignments or a StatusAck have arrived since. If it still
+    describes the node's pods, the replica does not list them again.
     """
     @_builtins.property
     def node(self) -> _core_v1_pb2.Node:
