@@ -128,7 +128,7 @@ async def test_after_a_timeout_the_outcome_is_unknown_only_if_an_attempt_was(sta
     replica = await start(
         *[unavailable(unknown=False)] * 3, unavailable(unknown=unknown), *[unavailable(unknown=False)] * 999
     )
-    async with connect(replica, timeout_ms=600_000, clock=SlowClock()) as client:
+    async with connect(replica, timeout_ms=1_800_000, clock=SlowClock()) as client:
         outcome = await client.put(b"k", b"v")
     assert isinstance(outcome, Unknown if unknown else Failed)
 

@@ -75,7 +75,8 @@ async def test_only_a_client_with_many_failing_requests_slows_its_retries_down(
 
 
 @pytest.mark.parametrize(
-    ("last_answer_s", "rounds", "timeout_s"), [(0.01, 0, 1), (0.9, 0, 1), (1.5, 0, 6), (0.01, 1, 2), (9, 0, 8), (9, 4, 16)]
+    ("last_answer_s", "rounds", "timeout_s"),
+    [(0.01, 0, 1), (0.9, 0, 1), (1.5, 0, 6), (0.01, 1, 2), (9, 0, 8), (9, 4, 16)],
 )
 def test_the_timeout_of_an_attempt_grows_with_slow_answers_and_with_rounds(last_answer_s, rounds, timeout_s) -> None:
     """Regression: when a slow disk made every write take just over a second, no write of a client succeeded."""
