@@ -65,7 +65,8 @@ class IngressSecretVersions:
             await self._is_due.wait()
             self._is_due.clear()
             classes = built_in_classes(self._cache_of(INGRESS_CLASSES).list())
-            names, turns = set[CarriedKey](), CooperativeLoop(self._clock)
+            names: set[CarriedKey] = set()
+            turns = CooperativeLoop(self._clock)
             for ingress in self._cache_of(INGRESSES).list():
                 await turns.give()
                 if class_of(ingress) in classes:

@@ -172,7 +172,8 @@ class PodObjectIndex:
     async def _read(self, name: CarriedKey) -> None:
         """Publish the current state of an object. If it cannot be read, its topic stays as it is."""
         self._changed.discard(name)
-        known, pause_s = self._objects[name], _PAUSE_S_MIN
+        known = self._objects[name]
+        pause_s = _PAUSE_S_MIN
         try:
             found = await self._api.get(GetRequest(**name._asdict(), serializable=True))
         except NotFoundError:

@@ -80,18 +80,19 @@ class IngressCertificates:
         while True:
             self._changed.clear()
             for secret, loaded in self._secrets.items():  # follow() replaces the dictionary and never changes it
-                newest = self._newest_version(secret)
-                if loaded.due_s <= self._clock.monotonic() if newest is None else newest != loaded.read_version:
+                if self._must_read(secret, loaded):
                     pause_s = _AGAIN_S if await self._load(secret, loaded) else _RETRY_S
                     loaded.due_s = self._clock.monotonic() + pause_s
             if not self._changed.is_set():
                 self.loaded.set()
             await wait_event(self._changed, self._clock, _RETRY_S)
 
-    def _newest_version(self, secret: TlsSecret) -> str | None:
+    def _must_read(self, secret: TlsSecret, loaded: _Loaded) -> bool:
         entries = self._topics[INGRESS_SECRETS].entries if INGRESS_SECRETS in self._topics else {}
         entry = entries.get(CarriedKey("secrets", secret.namespace, secret.name).topic)
-        return None if entry is None else entry.data.decode()
+        if entry is None:
+            return loaded.due_s <= self._clock.monotonic()
+        return entry.data.decode() != loaded.read_version
 
     async def _load(self, secret: TlsSecret, loaded: _Loaded) -> bool:
         try:

@@ -82,8 +82,9 @@ class PodObjects(ApiSources):
             while (left_s := round_s - self._clock.monotonic()) > 0:
                 await wait_event(self._has_outdated, self._clock, left_s)
                 self._has_outdated.clear()
-                outdated, sources = list(self._outdated), _ViewSources(self)
+                outdated = list(self._outdated)
                 self._outdated.clear()
+                sources = _ViewSources(self)
                 for uid in outdated:
                     await refresh(uid, sources)
                     await asyncio.sleep(0)

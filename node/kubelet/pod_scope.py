@@ -144,7 +144,8 @@ class PodScope:
         """
         said = ""
         while True:
-            pulled, lacks_data = "", False
+            pulled = ""
+            lacks_data = False
             next_change = self.deps.next_change(self.pod)
             try:
                 await step()

@@ -109,7 +109,8 @@ class SessionReporter:
 
     async def deliver(self, report: Callable[[], sessions_pb2.SessionReport]) -> None:
         """Send one report. Run this in a task of its own, so that a late answer counts and delays no other report."""
-        answered = self._answered = asyncio.Event()
+        answered = asyncio.Event()
+        self._answered = answered
         result = "no_leader"
         if (leader := self._group.status().leader) is not None:
             try:
