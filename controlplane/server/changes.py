@@ -20,8 +20,9 @@ from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.unreadable import UnreadableValue, is_omissible, read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, has_background_work
 from controlplane.base.errors import Code
+from controlplane.base.patience import Patience
 from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
 from controlplane.kube.errors import ApiError, UnavailableError
 from controlplane.pb.etcd.kv_pb2 import Event
@@ -39,6 +40,8 @@ _OBJECTS_MAX: Final = 500
 _BYTES_MAX: Final = 1 << 20
 #: A standby waits this long for a change. Its next request then notices whether etcd was restored meanwhile.
 _WAIT_S: Final = 2.0
+#: The wait grows up to this time while the work on a large revision outlasts it.
+_WAIT_S_MAX: Final = 30.0
 
 
 class ChangeReader:
@@ -48,6 +51,7 @@ class ChangeReader:
         self._kv = kv
         self._kinds = kinds
         self._clock = clock
+        self._patience = Patience(longest_s=_WAIT_S_MAX)
 
     async def read(self, request: ChangesRequest) -> ChangesResponse:
         """Return the changes after the revisions in the request. Without ``until``, wait briefly for a change.
@@ -79,8 +83,14 @@ class ChangeReader:
                 await self._collect(batch, goal)
             return await self._answer(batch, more=batch.revision < goal)
         if batch.since:
-            await run_until_first(self._collect(batch, goal), self._clock.sleep(_WAIT_S))
+            await run_until_first(self._collect(batch, goal), self._wait(batch, goal))
         return await self._answer(batch, more=batch.is_full)
+
+    async def _wait(self, batch: _Batch, goal: int) -> None:
+        limit_s = self._patience.limit_s(_WAIT_S, self._clock.monotonic())
+        await self._clock.sleep(limit_s)
+        if batch.revision < goal and has_background_work():  # the next request begins the same work again
+            self._patience.missed(limit_s, self._clock.monotonic())
 
     async def _collect(self, batch: _Batch, goal: int) -> None:
         """Add events to the batch until it is full, or complete up to ``goal``."""
