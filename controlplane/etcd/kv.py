@@ -742,10 +742,12 @@ class LocalKV:
         if lease is not None and ttl_s >= 0:
             response.grantedTTL = lease.ttl_s
             if request.keys:
-                await call_cooperatively(_KEY_BYTES * lease.key_count, self._list, lease.unsorted_keys, user, response)
+                await call_cooperatively(
+                    _KEY_BYTES * lease.key_count, self._list_keys, lease.unsorted_keys, user, response
+                )
         return response
 
-    def _list(self, keys: list[bytes], user: str | None, response: rpc_pb2.LeaseTimeToLiveResponse) -> None:
+    def _list_keys(self, keys: list[bytes], user: str | None, response: rpc_pb2.LeaseTimeToLiveResponse) -> None:
         for key in in_steps(in_order(keys)):
             if user is not None:
                 check_read(self._store.auth, user, key)
@@ -761,7 +763,8 @@ class LocalKV:
         """List the ids of all leases. As in etcd, the caller must be permitted to read every key of every lease."""
         await self.barrier(timeout_ms)
         user = None if caller is None else await caller.user()
-        ids, response = list(self._store.leases.by_id), rpc_pb2.LeaseLeasesResponse(header=self.header())
+        ids = list(self._store.leases.by_id)
+        response = rpc_pb2.LeaseLeasesResponse(header=self.header())
         count = len(ids) + (0 if user is None else self._store.key_count)
         await call_cooperatively(_KEY_BYTES * count, self._list_leases, ids, user, response)
         return response

@@ -373,7 +373,8 @@ class Lessor:
 
     async def _tick(self, timers: _Timers) -> None:
         listens_until_s = 0.0
-        applied_index, on_time_at_s = 0, self._clock.monotonic()
+        applied_index = 0
+        on_time_at_s = self._clock.monotonic()
         while self._timers is timers:
             slept_at_s = self._clock.monotonic()
             await next_tick(self._clock, _TICK_S)

@@ -82,7 +82,8 @@ async def _tick(work: asyncio.Event, clock: Clock, every_s: float) -> None:
 
 
 async def _whole(revision: LargeRevision, header: rpc_pb2.ResponseHeader, clock: Clock) -> rpc_pb2.WatchResponse:
-    response, turns = rpc_pb2.WatchResponse(header=header), CooperativeLoop(clock)
+    response = rpc_pb2.WatchResponse(header=header)
+    turns = CooperativeLoop(clock)
     for piece in revision.pieces():
         await turns.give()
         response.MergeFromString(piece)

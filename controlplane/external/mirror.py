@@ -191,7 +191,8 @@ class Mirror:
         self._needs_load |= until - self.revision > _GAP_REVISIONS_MAX
         if until <= self.revision or self._needs_load:
             return
-        keyspace, turns = self.keyspace, CooperativeLoop(self._clock)
+        keyspace = self.keyspace
+        turns = CooperativeLoop(self._clock)
         for revision in sorted(one for one in changes if one <= until):
             kvs = changes.pop(revision)
             keyspace.skip_to(revision - 1)
@@ -294,7 +295,8 @@ async def _collect(
     turns: CooperativeLoop,
 ) -> None:
     """Add a response's new events to ``changes``, and note its progress. etcd never splits a revision of one watch."""
-    events, number = response.events, response.watch_id
+    events = response.events
+    number = response.watch_id
     for event in events:
         if len(events) > LARGE_EVENTS:
             await turns.give()

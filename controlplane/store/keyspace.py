@@ -317,9 +317,10 @@ class Keyspace:
         return self._log[at] if 0 <= at < len(self._log) else ()
 
     def spans(self, revision: int, keys: KeyRange, *, puts: bool, deletes: bool) -> list[range]:
-        """The positions of these keys' puts or deletes among the events of a large revision. A delete of a range or a
-        lease makes one run of events in key order, so a binary search finds them."""
-        events, key_of = self.events(revision), itemgetter(0)
+        """Find the positions of these keys' puts or deletes among the events of a large revision. The delete of a range
+        or a lease makes one run of events in key order, so a binary search finds them."""
+        events = self.events(revision)
+        key_of = itemgetter(0)
         found = []
         for start, end in pairwise([0, *self._run_starts[revision], len(events)]):
             first = bisect_left(events, keys.low, start, end, key=key_of)

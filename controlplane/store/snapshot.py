@@ -265,7 +265,8 @@ class SnapshotReader:
         self._auth: list[tuple[int, bytes]] = []
         self._seen: dict[int, int] = {}  # format 1: number of keys seen of each revision
         #: The revision and the sub-revision of the last event.
-        self._event_revision = self._event_sub = 0
+        self._event_revision = 0
+        self._event_sub = 0
         self._pending: PendingRestore | None = None
         self._leased: dict[bytes, Lease] = {}  # the lease of each key that has one
         self._revoked: dict[int, Lease] = {}  # leases that only the history names

@@ -96,14 +96,15 @@ def run_plain_put(keyspace: Keyspace, leases: Leases, key: bytes, value: bytes) 
 
 def run_delete(keyspace: Keyspace, leases: Leases, request: e.DeleteRangeRequest) -> list[bytes]:
     """Apply a delete. Returns the serialized DeleteRangeResponse in pieces."""
-    count, pieces = keyspace.key_count, list[bytes]()
+    count_before = keyspace.key_count
+    pieces: list[bytes] = []
     while keys := _next_to_delete(keyspace, request):
         for step in steps_of(keys):
             frames = [_delete(keyspace, leases, key) for key in step]
             if request.prev_kv:
                 pieces.append(previous_kvs(frames))
         let_others_run()
-    response = e.DeleteRangeResponse(deleted=count - keyspace.key_count)
+    response = e.DeleteRangeResponse(deleted=count_before - keyspace.key_count)
     response.header.revision = _revision(keyspace)
     return [response.SerializeToString(), *pieces]
 
