@@ -81,8 +81,9 @@ def heartbeat_interval_s(nodes: int) -> float:
 
 
 def ping_interval_s(heartbeat_s: float) -> float:
-    """Return the interval of the pings on the connection of a node's view."""
-    return next((one for one in (REPLICA_SILENT_S, 4.0) if heartbeat_s <= one), LEASE_RENEWAL_S)
+    """Return the silence after which a node's view pings its replica. It exceeds the interval of heartbeats, whose
+    answers make pings needless."""
+    return heartbeat_s + REPLICA_SILENT_S / 2
 
 
 def refresh_interval_s(slack_s: float) -> float:

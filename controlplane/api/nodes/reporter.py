@@ -85,6 +85,8 @@ class SessionReporter:
         self._answered = asyncio.Event()
         self._answered.set()
         self._is_overdue = False
+        #: The name and the term of the leader that knows all sessions of this replica.
+        self._informed: tuple[str, int] | None = None
         #: When each peer last said that its reports are overdue too, on the stopwatch of :meth:`_judge`.
         self._peers_overdue_s: list[float] = []
         group.serve(_CONTACT_CHANNEL, self._tell_contact)
@@ -107,19 +109,24 @@ class SessionReporter:
         await wait_event(self._due, clock, due_s - clock.monotonic())
         self._due.clear()
 
-    async def deliver(self, report: Callable[[], sessions_pb2.SessionReport]) -> None:
-        """Send one report. Run this in a task of its own, so that a late answer counts and delays no other report."""
+    async def deliver(self, report: Callable[[bool], sessions_pb2.SessionReport]) -> None:
+        """Send one report. Run this in a task of its own, so that a late answer counts and delays no other report.
+        ``report`` is told whether it may omit unchanged sessions."""
         answered = asyncio.Event()
         self._answered = answered
         result = "no_leader"
-        if (leader := self._group.status().leader) is not None:
+        status = self._group.status()
+        if (leader := status.leader) is not None:
+            payload = report(self._informed == (leader, status.term)).SerializeToString()
             try:
-                answer = await self._call(leader, SESSIONS_CHANNEL, report().SerializeToString())
+                answer = await self._call(leader, SESSIONS_CHANNEL, payload)
                 ack = sessions_pb2.SessionReportAck.FromString(answer)
                 result = "delivered" if ack.leading else "not_leading"
                 self.allows_slack = ack.allows_slack
+                self._informed = (leader, status.term) if ack.knows_all_sessions else None
             except StatusError as error:
                 result = "failed"
+                self._informed = None
                 log.debug("event=report_failed leader=%s reason=%s", leader, error)
         metrics.REPORTS.labels(result).inc()
         answered.set()

@@ -12,6 +12,7 @@ replica, not to the nodes. The table also notices when reports and agents are la
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -76,11 +77,12 @@ class _Replica:
     boot_id: str
     sequence: int
     heard_s: float
-    sessions: dict[str, str]  # node → boot id
+    #: For each node with a session, whether it follows a view.
+    sessions: dict[str, bool]
     spares_pods: bool
     #: The slack is None if the replica belongs to an earlier release.
     slack_s: float | None
-    last_report: sessions_pb2.SessionReport
+    view_nodes: Sequence[str]
 
 
 @dataclass(slots=True)
@@ -144,18 +146,21 @@ class SessionTable:
 
     def forget(self, node: str) -> None:
         """Drop a node whose object was deleted, unless it still has a session."""
-        if not self._holders(node):
+        if not self.is_open(node):
             self._nodes.pop(node, None)
 
-    def report(self, report: sessions_pb2.SessionReport, now_s: float) -> None:
-        """Process the report of a replica, received at ``now_s``."""
+    def report(self, report: sessions_pb2.SessionReport, now_s: float) -> bool:
+        """Process the report of a replica, received at ``now_s``. Return whether all sessions of that replica are known
+        now. If not, its next report must omit none."""
         before = self._replicas.get(report.replica)
-        if before is not None and before.boot_id == report.replica_boot_id and report.sequence <= before.sequence:
-            return
-        sessions = {session.node_name: session.boot_id for session in report.sessions}
+        previous = before if before is not None and before.boot_id == report.replica_boot_id else None
+        if previous is not None and report.sequence <= previous.sequence:
+            return False
+        sessions = dict(previous.sessions) if previous is not None and report.omitted else {}
+        sessions.update((session.node_name, session.expects_view) for session in report.sessions)
         slack_s = report.slack_ms / 1000 if report.knows_slack else None
         self._replicas[report.replica] = _Replica(
-            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s, report
+            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s, report.view_nodes
         )
         self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
         if before is not None:
@@ -168,15 +173,17 @@ class SessionTable:
             self._note_open(session, report.replica, now_s, interval_s)
         self._patience_s = self._delays.patience_s(now_s)
         # A restarted replica does not know its former sessions. Their end does not indicate a problem of the nodes.
-        if before is not None and before.boot_id == report.replica_boot_id:
-            for name in before.sessions:
-                if name not in sessions and not self._holders(name):
+        if previous is not None and not report.omitted:
+            for name in previous.sessions:
+                if name not in sessions and not self.is_open(name):
                     state = self._nodes[name]
-                    idle_s = 0.0 if state.last_seen_s is None else before.heard_s - state.last_seen_s
+                    idle_s = 0.0 if state.last_seen_s is None else previous.heard_s - state.last_seen_s
                     state.fell_silent = self.slack_s > 0 and idle_s >= NODE_SUSPECT_S + self.slack_s + self._patience_s
                     state.broken_since_s = now_s
         for departure in report.departures:
             self._note_departure(departure, now_s)
+        is_next = previous is not None and report.sequence == previous.sequence + 1
+        return not report.omitted or (is_next and len(sessions) == len(report.sessions) + report.omitted)
 
     def is_upgrade(self, now_s: float) -> bool:
         """Whether the next leader may be a replica of an earlier release, which evicts the pods of a node immediately
@@ -189,15 +196,20 @@ class SessionTable:
 
     def connected(self, now_s: float) -> list[str]:
         """Return the nodes that have their session and their view on replicas that still report."""
-        alive = [
-            one.last_report for one in self._replicas.values() if now_s - one.heard_s < _REPORTS_S + self.slack_s / 4
-        ]
-        views = {name for report in alive for name in report.view_nodes}
-        sessions = (session for report in alive for session in report.sessions)
-        return [one.node_name for one in sessions if one.node_name in views or not one.expects_view]
+        alive = [one for one in self._replicas.values() if now_s - one.heard_s < _REPORTS_S + self.slack_s / 4]
+        views = {name for one in alive for name in one.view_nodes}
+        sessions = (session for one in alive for session in one.sessions.items())
+        return [name for name, expects_view in sessions if name in views or not expects_view]
 
     def _recent(self, now_s: float) -> list[_Replica]:
         return [one for one in self._replicas.values() if now_s - one.heard_s < _RETURNS_S]
+
+    def is_open(self, node: str) -> bool:
+        """Whether a node has a session, according to the last reports."""
+        for replica in self._replicas.values():  # noqa: SIM110 - a generator takes three times as long
+            if node in replica.sessions:
+                return True
+        return False
 
     def contact(self, node: str) -> NodeContact | None:
         """The contact with a node. None if the node was neither expected nor reported."""
@@ -211,7 +223,7 @@ class SessionTable:
         return NodeContact(
             known_since_s=max(state.known_since_s, self._armed_s),
             last_seen_s=state.last_seen_s,
-            open=bool(self._holders(node)),
+            open=self.is_open(node),
             source_heard_s=source.heard_s if source is not None else None,
             broken_since_s=state.broken_since_s,
             departed=state.departed,
@@ -229,7 +241,7 @@ class SessionTable:
         seen_s = max(now_s - session.idle_ms / 1000, self._armed_s)
         if state.last_seen_s is None or seen_s >= state.last_seen_s:
             if state.last_seen_s is None or state.holder != replica or state.broken_since_s is not None:
-                self._note_delay(session.node_name, state, now_s - self._expected_s(state), now_s)
+                self._note_delay(session.node_name, state, now_s - self._expected_s(session.node_name, state), now_s)
             elif seen_s > state.last_seen_s + interval_s and state.listed_s > state.last_seen_s + interval_s:
                 self._note_delay(session.node_name, state, state.listed_s - state.last_seen_s - interval_s, now_s)
             state.last_seen_s = seen_s
@@ -247,11 +259,13 @@ class SessionTable:
         state.broken_since_s = None
         state.departed = state.drained = state.fell_silent = False
 
-    def _expected_s(self, state: _Node) -> float:
+    def _expected_s(self, node: str, state: _Node) -> float:
         """Return the time by which an agent has a new session in a healthy cluster."""
         if state.broken_since_s is not None:
             return state.broken_since_s + _MOVE_S + self.slack_s  # the agent has noticed the failure already
-        return max(state.known_since_s, state.listed_s) + _MOVE_S + 2 * self.slack_s
+        holder = self._replicas.get(state.holder)
+        held_s = holder.heard_s if holder is not None and node in holder.sessions else state.listed_s
+        return max(state.known_since_s, held_s) + _MOVE_S + 2 * self.slack_s
 
     def _note_delay(self, node: str, state: _Node, delay_s: float, now_s: float) -> None:
         """Record that an agent is heard again. If it has stopped or counted as dead, it was probably not just slow."""
@@ -262,11 +276,8 @@ class SessionTable:
     def _note_departure(self, departure: sessions_pb2.Departure, now_s: float) -> None:
         state = self._nodes.setdefault(departure.node_name, _Node(now_s))
         of_last_session = state.boot_id in ("", departure.boot_id)
-        if of_last_session and not self._holders(departure.node_name):
+        if of_last_session and not self.is_open(departure.node_name):
             if state.broken_since_s is None:
                 state.broken_since_s = now_s
             state.departed = True
             state.drained = departure.drained
-
-    def _holders(self, node: str) -> list[str]:
-        return [name for name, replica in self._replicas.items() if node in replica.sessions]

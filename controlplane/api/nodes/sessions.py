@@ -7,7 +7,7 @@ about silent nodes.
 * Heartbeats change only memory. Each replica sends the leader one report for all its sessions, at regular intervals and
   whenever a session opens or closes. So the leader learns of a broken session within milliseconds.
 * In a large cluster, agents send their heartbeats less often. The additional time is the *slack*, and every limit for
-  their silence grows with it.
+  their silence grows with it. Reports then omit the sessions without news, so they cost no more than the heartbeats.
 * Sessions get their pods from the replica's pod cache, so a session needs no watch of its own.
 * If the Node object of an open session is deleted, or loses labels that the agent has set, the node is registered
   again.
@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
@@ -159,6 +160,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         )
         self._boot_id = rand.token(8).hex()
         self._sequence = 0
+        self._reported_s = -math.inf
         self._sessions: dict[str, NodeSession] = {}
         self._departures: dict[str, tuple[float, sessions_pb2.Departure]] = {}
         self._released: dict[str, tuple[float, NodeSession]] = {}
@@ -467,11 +469,15 @@ class Sessions(node_pb2_grpc.NodesServicer):
         waits_for_welcome = not session.is_welcomed and session.node_name in self._sessions
         return 0.0 if waits_for_welcome else now_s - session.last_heard_s
 
-    def _report(self) -> sessions_pb2.SessionReport:
+    def _report(self, may_omit: bool = False) -> sessions_pb2.SessionReport:
         now_s = self._clock.monotonic()
         self._sequence += 1
         self._departures = {name: d for name, d in self._departures.items() if d[0] > now_s}
         self._released = {name: r for name, r in self._released.items() if r[0] > now_s}
+        sessions = [*self._sessions.values(), *(released for _, released in self._released.values())]
+        known_until_s = self._reported_s if may_omit else -math.inf
+        listed = [one for one in sessions if not now_s - one.slack_s < one.last_heard_s < known_until_s]
+        self._reported_s = now_s
         return sessions_pb2.SessionReport(
             replica=self._group.status().name,
             replica_boot_id=self._boot_id,
@@ -484,8 +490,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
                     not_ready=session.not_ready,
                     expects_view=session.expects_view,
                 )
-                for session in (*self._sessions.values(), *(released for _, released in self._released.values()))
+                for session in listed
             ],
+            omitted=len(sessions) - len(listed),
             departures=[departure for _, departure in self._departures.values()],
             spares_pods=True,
             knows_slack=True,
@@ -499,9 +506,13 @@ class Sessions(node_pb2_grpc.NodesServicer):
             report = sessions_pb2.SessionReport.FromString(payload)
         except DecodeError as error:
             raise StatusError(Code.INVALID_ARGUMENT, f"session report of {peer}: {error}") from error
-        self.table.report(report, now_s := self._clock.monotonic())
-        leading, allows_slack = self._group.status().role == "leader", self.table.allows_slack(now_s)
-        return sessions_pb2.SessionReportAck(leading=leading, allows_slack=allows_slack).SerializeToString()
+        now_s = self._clock.monotonic()
+        knows_all = self.table.report(report, now_s)
+        return sessions_pb2.SessionReportAck(
+            leading=self._group.status().role == "leader",
+            allows_slack=self.table.allows_slack(now_s),
+            knows_all_sessions=knows_all,
+        ).SerializeToString()
 
     def _leadership_changed(self, term: int, leading: bool) -> None:
         if leading:

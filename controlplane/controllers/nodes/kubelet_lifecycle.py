@@ -75,6 +75,8 @@ class KubeletLifecycle(Controller):
 
     def _has_agent(self, node: Node) -> bool:
         name = node.metadata.name
+        if self._table.is_open(name):
+            return True
         return has_agent(node, self._table.contact(name), self._leases.of(name), self.env.clock.monotonic())
 
     async def reconcile(self, key: str) -> float | None:

@@ -190,6 +190,9 @@ class NodeLifecycle(Controller):
         with_agent: list[Node] = []
         renewals: list[float] = []
         for name, node in self._by_name.items():
+            if self._table.is_open(name):
+                with_agent.append(node)
+                continue
             lease = self._leases.of(name) if self._leases is not None else None
             contact = self._table.contact(name)
             if has_agent(node, contact, lease, now_s):

@@ -281,7 +281,7 @@ async def test_a_node_of_a_large_cluster_pings_less_often(rig: ViewRig, monkeypa
     monkeypatch.setattr("controlplane.views.publisher.heartbeat_interval_s", lambda _nodes: 10.0)
     for name in ("large", "still"):
         await pass_marker(rig, view, name)
-    assert rig.clients[0].pool.ping_s == 10
+    assert rig.clients[0].pool.ping_s == 10.5
 
 
 async def test_a_node_that_arrives_during_an_update_waits_for_the_policies_that_it_may_know(rig: ViewRig) -> None:

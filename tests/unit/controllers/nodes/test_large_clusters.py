@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.failure_timings import KUBELET_LEASE_S, MOVING_SLACKS, VOLUME_FENCE_S, heartbeat_interval_s
-from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReportAck
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport, SessionReportAck
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship
 
@@ -78,3 +79,57 @@ async def test_agents_speed_up_at_once_under_a_leader_of_an_earlier_release(monk
         monkeypatch.setattr(SessionReportAck, "FromString", lambda _data: earlier)
         await s.pass_time(0.6)
         assert [agent.all("heartbeat_ack")[-1].slack_ms for agent in agents] == [0, 0, 0]
+
+
+def reports_of(s: Ship, monkeypatch: pytest.MonkeyPatch) -> list[SessionReport]:
+    """Return the list to which the reports of the second replica are added."""
+    reports, take = [], SessionTable.report
+
+    def record(table, report, now_s):
+        if report.replica == s.rig.replicas[1].raft.name:
+            reports.append(report)
+        return take(table, report, now_s)
+
+    monkeypatch.setattr(SessionTable, "report", record)
+    return reports
+
+
+async def test_reports_omit_a_session_until_its_next_heartbeat_is_due(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ship() as s:
+        agents = await grown(s)
+        reports = reports_of(s, monkeypatch)
+        await beat_slowly(s, 4, *agents)
+        assert {len(one.sessions) + one.omitted for one in reports} == {1}
+        assert sum(one.omitted for one in reports) >= 8
+        assert not [session for one in reports for session in one.sessions if 500 < session.idle_ms < 2_000]
+        assert s.events.reasons == []
+
+
+async def test_a_new_leader_gets_all_sessions_in_its_first_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader of 0.9.0 would take an omitted session for a closed one."""
+    async with ship() as s:
+        await grown(s)
+        reports = reports_of(s, monkeypatch)
+        await s.pass_time(1)
+        assert reports[-1].omitted == 1
+        reports.clear()
+        await s.lead(2)
+        await s.pass_time(0.6)
+        assert reports[0].omitted == 0
+
+
+@pytest.mark.parametrize(
+    ("sequence", "listed", "omitted", "is_known"),
+    [(2, "a", 1, True), (2, "c", 2, True), (3, "a", 1, False), (2, "", 1, False), (2, "c", 1, False)],
+    ids=["unchanged", "opened", "lost report", "closed", "one closed and one opened"],
+)
+def test_the_leader_asks_for_all_sessions_unless_it_can_tell_which_are_omitted(sequence, listed, omitted, is_known):
+    def report(names, **fields):
+        return SessionReport(replica="r1", sessions=[{"node_name": name} for name in names], **fields)
+
+    table = SessionTable()
+    assert table.report(report("ab", sequence=1), 0)
+    assert table.report(report(listed, sequence=sequence, omitted=omitted), 0.5) == is_known
+    assert table.is_open("b")
+    assert table.report(report("a", sequence=4), 1)
+    assert table.contact("b").broken_since_s == 1

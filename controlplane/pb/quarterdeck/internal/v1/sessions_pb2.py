@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n6controlplane/pb/quarterdeck/internal/v1/sessions.proto\x12\x17quarterdeck.internal.v1\"\x9c\x02\n\rSessionReport\x12\x0f\n\x07replica\x18\x01 \x01(\t\x12\x17\n\x0freplica_boot_id\x18\x02 \x01(\t\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x36\n\x08sessions\x18\x04 \x03(\x0b\x32$.quarterdeck.internal.v1.OpenSession\x12\x36\n\ndepartures\x18\x05 \x03(\x0b\x32\".quarterdeck.internal.v1.Departure\x12\x13\n\x0bspares_pods\x18\x06 \x01(\x08\x12\x0f\n\x07is_late\x18\x07 \x01(\x08\x12\x10\n\x08slack_ms\x18\x08 \x01(\r\x12\x13\n\x0bknows_slack\x18\t \x01(\x08\x12\x12\n\nview_nodes\x18\n \x03(\t\"k\n\x0bOpenSession\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x0f\n\x07idle_ms\x18\x03 \x01(\r\x12\x11\n\tnot_ready\x18\x04 \x01(\t\x12\x14\n\x0c\x65xpects_view\x18\x05 \x01(\x08\"@\n\tDeparture\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x0f\n\x07\x64rained\x18\x03 \x01(\x08\"9\n\x10SessionReportAck\x12\x0f\n\x07leading\x18\x01 \x01(\x08\x12\x14\n\x0c\x61llows_slack\x18\x02 \x01(\x08\x42h\n\x1aquarterdeck.pb.internal.v1B\rSessionsProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n6controlplane/pb/quarterdeck/internal/v1/sessions.proto\x12\x17quarterdeck.internal.v1\"\xad\x02\n\rSessionReport\x12\x0f\n\x07replica\x18\x01 \x01(\t\x12\x17\n\x0freplica_boot_id\x18\x02 \x01(\t\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x36\n\x08sessions\x18\x04 \x03(\x0b\x32$.quarterdeck.internal.v1.OpenSession\x12\x36\n\ndepartures\x18\x05 \x03(\x0b\x32\".quarterdeck.internal.v1.Departure\x12\x13\n\x0bspares_pods\x18\x06 \x01(\x08\x12\x0f\n\x07is_late\x18\x07 \x01(\x08\x12\x10\n\x08slack_ms\x18\x08 \x01(\r\x12\x13\n\x0bknows_slack\x18\t \x01(\x08\x12\x12\n\nview_nodes\x18\n \x03(\t\x12\x0f\n\x07omitted\x18\x0b \x01(\r\"k\n\x0bOpenSession\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x0f\n\x07idle_ms\x18\x03 \x01(\r\x12\x11\n\tnot_ready\x18\x04 \x01(\t\x12\x14\n\x0c\x65xpects_view\x18\x05 \x01(\x08\"@\n\tDeparture\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x0f\n\x07\x64rained\x18\x03 \x01(\x08\"U\n\x10SessionReportAck\x12\x0f\n\x07leading\x18\x01 \x01(\x08\x12\x14\n\x0c\x61llows_slack\x18\x02 \x01(\x08\x12\x1a\n\x12knows_all_sessions\x18\x03 \x01(\x08\x42h\n\x1aquarterdeck.pb.internal.v1B\rSessionsProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,11 +33,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\032quarterdeck.pb.internal.v1B\rSessionsProtoP\001Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1'
   _globals['_SESSIONREPORT']._serialized_start=84
-  _globals['_SESSIONREPORT']._serialized_end=368
-  _globals['_OPENSESSION']._serialized_start=370
-  _globals['_OPENSESSION']._serialized_end=477
-  _globals['_DEPARTURE']._serialized_start=479
-  _globals['_DEPARTURE']._serialized_end=543
-  _globals['_SESSIONREPORTACK']._serialized_start=545
-  _globals['_SESSIONREPORTACK']._serialized_end=602
+  _globals['_SESSIONREPORT']._serialized_end=385
+  _globals['_OPENSESSION']._serialized_start=387
+  _globals['_OPENSESSION']._serialized_end=494
+  _globals['_DEPARTURE']._serialized_start=496
+  _globals['_DEPARTURE']._serialized_end=560
+  _globals['_SESSIONREPORTACK']._serialized_start=562
+  _globals['_SESSIONREPORTACK']._serialized_end=647
 # @@protoc_insertion_point(module_scope)

@@ -22,8 +22,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class SessionReport(_message.Message):
-    """SessionReport names every session a replica holds now, so a later report needs no earlier one: a session that is
-    not in it any more is closed.
+    """SessionReport describes the sessions that a replica holds now. Unless `omitted` is set, it names all of them and needs
+    no earlier report: a session that is not in it any more is closed.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -38,6 +38,7 @@ class SessionReport(_message.Message):
     SLACK_MS_FIELD_NUMBER: _builtins.int
     KNOWS_SLACK_FIELD_NUMBER: _builtins.int
     VIEW_NODES_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     replica_boot_id: _builtins.str
     """Random per process of the replica."""
@@ -51,6 +52,10 @@ class SessionReport(_message.Message):
     """The longest time by which one of these agents extends the interval of its heartbeats."""
     knows_slack: _builtins.bool
     """Whether the replica understands `slack_ms` when it leads. An earlier release would see only silence."""
+    omitted: _builtins.int
+    """The number of sessions that are left out, because nothing has changed since the previous report and no heartbeat is
+    due. Set only for a leader that has answered `knows_all_sessions` in its current term.
+    """
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenSession]: ...
     @_builtins.property
@@ -74,10 +79,11 @@ class SessionReport(_message.Message):
         slack_ms: _builtins.int = ...,
         knows_slack: _builtins.bool = ...,
         view_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        omitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "knows_slack", b"knows_slack", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods", "view_nodes", b"view_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "knows_slack", b"knows_slack", "omitted", b"omitted", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods", "view_nodes", b"view_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -148,19 +154,23 @@ class SessionReportAck(_message.Message):
 
     LEADING_FIELD_NUMBER: _builtins.int
     ALLOWS_SLACK_FIELD_NUMBER: _builtins.int
+    KNOWS_ALL_SESSIONS_FIELD_NUMBER: _builtins.int
     leading: _builtins.bool
     """False: report to whoever leads."""
     allows_slack: _builtins.bool
     """Every replica that may lead has reported `knows_slack`."""
+    knows_all_sessions: _builtins.bool
+    """The leader knows all sessions of the replica, so the next report may omit unchanged ones."""
     def __init__(
         self,
         *,
         leading: _builtins.bool = ...,
         allows_slack: _builtins.bool = ...,
+        knows_all_sessions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_slack", b"allows_slack", "leading", b"leading"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_slack", b"allows_slack", "knows_all_sessions", b"knows_all_sessions", "leading", b"leading"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
