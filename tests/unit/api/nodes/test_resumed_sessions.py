@@ -6,8 +6,7 @@ import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.link.outbox import StatusOutbox
-from tests.unit.api.nodes.test_sessions import status_of
-from tests.unit.api.nodes.test_sessions_renewed import Saved
+from tests.unit.api.nodes.sessions_support import Saved, status_of
 from tests.unit.api.session_rig import Agent, Rig
 
 

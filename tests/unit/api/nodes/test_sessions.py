@@ -13,9 +13,10 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from controlplane.raft.types import AddMember, RemoveMember
+from tests.unit.api.nodes.sessions_support import status_of
 from tests.unit.api.session_rig import Replica, Rig, running
 from tests.waiting import settle
 
@@ -24,16 +25,6 @@ from tests.waiting import settle
 async def trio() -> AsyncIterator[Rig]:
     async with running(3) as rig:
         yield rig
-
-
-def status_of(pod: Pod, phase: str, *, terminated: bool = False, uid: str = "") -> node_pb2.PodStatusReport:
-    return node_pb2.PodStatusReport(
-        namespace=pod.metadata.namespace,
-        name=pod.metadata.name,
-        uid=uid or pod.metadata.uid,
-        status=PodStatus(phase=phase),
-        terminated=terminated,
-    )
 
 
 # -- hello ---------------------------------------------------------------------------------------------------------
