@@ -39,6 +39,8 @@ __all__ = ["PodObjects"]
 
 #: The pause between two pods in an update of all volumes, if their objects must be read from the API.
 _NEXT_POD_S: Final = 0.05
+#: A starting pod may write what it has read after an update has passed it. So the update is repeated after this time.
+_AFTER_START_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -47,6 +49,8 @@ class _Reader:
 
     versions: dict[str, int] = field(default_factory=dict)
     next_change: asyncio.Event | None = None
+    #: Whether the pod has read from the API since its last repeated update.
+    is_starting: bool = False
 
 
 class PodObjects(ApiSources):
@@ -80,14 +84,8 @@ class PodObjects(ApiSources):
         while True:
             round_s = self._clock.monotonic() + refresh_interval_s(slack_s())
             while (left_s := round_s - self._clock.monotonic()) > 0:
-                await wait_event(self._has_outdated, self._clock, left_s)
-                self._has_outdated.clear()
-                outdated = list(self._outdated)
-                self._outdated.clear()
-                sources = _ViewSources(self)
-                for uid in outdated:
-                    await refresh(uid, sources)
-                    await asyncio.sleep(0)
+                await wait_event(self._has_outdated, self._clock, _AFTER_START_S if self._outdated else left_s)
+                await self._refresh_outdated(refresh)
             for uid in self._readers.keys() - set(uids()):
                 del self._readers[uid]
             sources = _ViewSources(self)
@@ -96,6 +94,20 @@ class PodObjects(ApiSources):
                 await asyncio.sleep(0)
                 if POD_OBJECTS not in self._view.topics:
                     await wait_event(self._has_outdated, self._clock, _NEXT_POD_S)
+
+    async def _refresh_outdated(self, refresh: Callable[[str, PodSources], Awaitable[None]]) -> None:
+        is_repetition = not self._has_outdated.is_set()
+        self._has_outdated.clear()
+        outdated = list(self._outdated)
+        self._outdated.clear()
+        sources = _ViewSources(self)
+        for uid in outdated:
+            reader = self._readers[uid]
+            if reader.is_starting and not is_repetition:
+                self._outdated.add(uid)
+            await refresh(uid, sources)
+            reader.is_starting = uid in self._outdated
+            await asyncio.sleep(0)
 
     def next_change(self, pod: Pod) -> asyncio.Event | None:
         """Return an event that is set when an object changes that the pod has read. None: the view does not tell."""
@@ -112,6 +124,7 @@ class PodObjects(ApiSources):
         topic = CarriedKey(resource, pod.metadata.namespace, name).topic
         versions = self._readers[pod.metadata.uid].versions
         versions.setdefault(topic, 0)  # the view may change during the read
+        self._readers[pod.metadata.uid].is_starting = True
         found = await super().read(resource, pod, name, local=local)
         held = self._view.topics.get(topic)
         if found is not None and held is not None and _version_in(found) < held.held().version:

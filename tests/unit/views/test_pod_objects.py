@@ -197,6 +197,21 @@ async def test_a_change_wakes_its_pod_without_waiting_for_the_next_round(
     await eventually(lambda: change.is_set() and agent.contents == [None, "one"], timeout_s=10)
 
 
+async def test_a_change_between_the_first_read_and_the_first_write_of_a_volume_is_not_missed(
+    rig: ViewRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.kubelet.pod_objects.refresh_interval_s", lambda _slack_s: 3_600)
+    monkeypatch.setattr("node.kubelet.pod_objects._AFTER_START_S", 0.3)
+    await write(rig, "configmaps", "settings", "old")
+    agent = Agent(rig, await rig.client.create(user_of("settings")))
+    await eventually(lambda: values_in(agent.view) == {"configmaps default/settings": "old"})
+    await agent.read(agent.objects)
+    await write(rig, "configmaps", "settings", "new")
+    await eventually(lambda: agent.contents[-1] == "new")
+    agent.contents.append("old")  # the starting pod now writes what it has read
+    await eventually(lambda: agent.contents[-1] == "new", timeout_s=3)
+
+
 async def test_a_view_that_lags_does_not_take_back_what_a_pod_has_read_at_its_start(
     rig: ViewRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
