@@ -22,7 +22,7 @@ from controlplane.client.endpoints import EndpointPool
 from controlplane.transport.channel import Credentials
 from node.link.replica_build import why_replica_is_too_old
 
-__all__ = ["Connections", "RefusedError", "SessionEndedError", "is_ready", "stream_errors"]
+__all__ = ["ConnectionAttempts", "PortClosedError", "SessionEndedError", "is_ready", "stream_errors"]
 
 log = logging.getLogger("quarterdeck.session")
 
@@ -38,11 +38,11 @@ class SessionEndedError(QuarterdeckError):
     """The session has ended, or has not begun. The message contains the reason."""
 
 
-class RefusedError(SessionEndedError):
+class PortClosedError(SessionEndedError):
     """The replica accepts no connection."""
 
 
-class Connections:
+class ConnectionAttempts:
     """The unfinished attempts of an agent. Call :meth:`forget` when no replica is needed any more."""
 
     def __init__(self, pool: EndpointPool, credentials: Credentials | None, clock: Clock) -> None:
@@ -90,7 +90,7 @@ class Connections:
                 while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
                     if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                         self._pool.failed(endpoint)
-                        return RefusedError(f"the connection to {endpoint} was refused")
+                        return PortClosedError(f"the connection to {endpoint} was refused")
                     await channel.wait_for_state_change(state)
                 why = await why_replica_is_too_old(channel, endpoint, self._credentials)
         except SessionEndedError as error:

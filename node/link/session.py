@@ -55,7 +55,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
 from controlplane.transport.channel import Credentials
 from controlplane.transport.tls import Reloader
 from node import metrics
-from node.link.connections import Connections, RefusedError, SessionEndedError, is_ready, stream_errors
+from node.link.connections import ConnectionAttempts, PortClosedError, SessionEndedError, is_ready, stream_errors
 from node.link.outbox import StatusOutbox
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ class AgentSession:
         self._credentials = credentials
         self._clock = clock
         self._rand = rand
-        self._connections = Connections(self._pool, credentials, clock)
+        self._connections = ConnectionAttempts(self._pool, credentials, clock)
         self._heartbeats = Patience(longest_s=_SILENCE_LONGEST_S)
         self._welcomes = Patience(longest_s=_LONGEST_S)
         self._statuses = Patience(longest_s=_LONGEST_S)
@@ -301,7 +301,7 @@ class AgentSession:
                     return found
             except SessionEndedError as ended:
                 log.warning("no session why=%s", ended)
-                refusals = refusals + 1 if self._leaving.is_set() and isinstance(ended, RefusedError) else 0
+                refusals = refusals + 1 if self._leaving.is_set() and isinstance(ended, PortClosedError) else 0
             attempts += 1
             if not self._leaving.is_set():
                 # Try all replicas once with short pauses, because most likely only one of them has failed.

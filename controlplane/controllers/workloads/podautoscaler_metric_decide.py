@@ -135,7 +135,8 @@ class ReplicaCalculator:
             raise MetricError(f"FailedGet{metric.type}Metric", str(error), summary) from error
         excess = _excess(metric, status)
         current = self._target.replicas
-        if current and excess * (replicas - current) < 0:  # a target without replicas starts at any demand
+        has_pods = current > 0 and self._target.status_replicas > 0  # otherwise the status shows no average
+        if has_pods and excess * (replicas - current) < 0:
             replicas = current
         return Proposal(min(replicas, _INT32_MAX), description, status, excess < 0)
 

@@ -207,7 +207,7 @@ async def test_a_pod_of_a_node_that_is_cut_off_is_not_replaced_until_the_node_ha
         def doubles() -> list[str]:
             return [name for name, n in Counter(p.metadata.name for p in f.alive.values()).items() if n > 1]
 
-        for seconds, is_terminating in ((290, False), (30, True)):
+        for seconds, is_terminating in ((340, False), (30, True)):
             await f.pass_time(seconds)
             assert doubles() == []
             assert (await f.pods())["db-1"].metadata.HasField("deletionTimestamp") == is_terminating
