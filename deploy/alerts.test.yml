@@ -14,8 +14,8 @@ tests:
       - {series: 'quarterdeck_disk_failed{cluster="c",instance="r1"}', values: '_x480 _ 0x81'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="c",instance="r1"}', values: '_x480 _ 1e6x81'}
       - {series: 'etcd_server_quota_backend_bytes{cluster="c",instance="r1"}', values: '_x480 _ 2e9x81'}
-      - {series: 'quarterdeck_archive_index{cluster="c",instance="r1"}', values: '_x480 _ 0x81'}
-      - {series: 'quarterdeck_archive_lag_seconds{cluster="c",instance="r1"}', values: '_x480 _ NaN 0.4x80'}
+      - {series: 'quarterdeck_archive_shared{cluster="c",instance="r1"}', values: '_x480 _ 1x81'}
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="c",instance="r1",part="objects",survives="machines"}', values: '_x480 _ Inf 0.4x80'}
       - {series: 'quarterdeck_archive_gaps_total{cluster="c",instance="r1"}', values: '_x480 _ 0x81'}
       - {series: 'quarterdeck_backup_last_success_timestamp_seconds{cluster="c",instance="r1"}', values: '_x480 _ 0 0 0 0 7000x77'}
       - {series: 'quarterdeck_certificate_expiry_timestamp_seconds{cluster="c",instance="r1",certificate="leaf"}', values: '_x480 _ 3e7x81'}
@@ -32,8 +32,7 @@ tests:
       - {series: 'quarterdeck_disk_failed{cluster="c",instance="r2"}', values: '_x480 _ 0x81'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="c",instance="r2"}', values: '_x480 _ 1e6x81'}
       - {series: 'etcd_server_quota_backend_bytes{cluster="c",instance="r2"}', values: '_x480 _ 2e9x81'}
-      - {series: 'quarterdeck_archive_index{cluster="c",instance="r2"}', values: '_x480 _ 0x81'}
-      - {series: 'quarterdeck_archive_lag_seconds{cluster="c",instance="r2"}', values: '_x480 _ NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN'}
+      - {series: 'quarterdeck_archive_shared{cluster="c",instance="r2"}', values: '_x480 _ 1x81'}
       - {series: 'quarterdeck_archive_gaps_total{cluster="c",instance="r2"}', values: '_x480 _ 0x81'}
       - {series: 'quarterdeck_backup_last_success_timestamp_seconds{cluster="c",instance="r2"}', values: '_x480 _ 0 0 0 0 7000x77'}
       - {series: 'quarterdeck_certificate_expiry_timestamp_seconds{cluster="c",instance="r2",certificate="leaf"}', values: '_x480 _ 3e7x81'}
@@ -50,8 +49,7 @@ tests:
       - {series: 'quarterdeck_disk_failed{cluster="c",instance="r3"}', values: '_x480 _ 0x81'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="c",instance="r3"}', values: '_x480 _ 1e6x81'}
       - {series: 'etcd_server_quota_backend_bytes{cluster="c",instance="r3"}', values: '_x480 _ 2e9x81'}
-      - {series: 'quarterdeck_archive_index{cluster="c",instance="r3"}', values: '_x480 _ 0x81'}
-      - {series: 'quarterdeck_archive_lag_seconds{cluster="c",instance="r3"}', values: '_x480 _ NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN'}
+      - {series: 'quarterdeck_archive_shared{cluster="c",instance="r3"}', values: '_x480 _ 1x81'}
       - {series: 'quarterdeck_archive_gaps_total{cluster="c",instance="r3"}', values: '_x480 _ 0x81'}
       - {series: 'quarterdeck_backup_last_success_timestamp_seconds{cluster="c",instance="r3"}', values: '_x480 _ 0 0 0 0 7000x77'}
       - {series: 'quarterdeck_certificate_expiry_timestamp_seconds{cluster="c",instance="r3",certificate="leaf"}', values: '_x480 _ 3e7x81'}
@@ -175,6 +173,58 @@ tests:
         eval_time: 2m
         exp_samples: [{labels: '{cause="pod_network",severity="warning"}', value: 1}]
 
+  - name: each named object has an alert, and the problems without a name share one
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="pod_crashing",severity="warning"}', values: '1x7 2x8 3x10'}
+      - {series: 'quarterdeck_problem_objects{cluster="c",instance="r1",cause="pod_crashing",severity="warning",kind="Pod",namespace="a",name="web"}', values: '1x30'}
+      - {series: 'quarterdeck_problem_objects{cluster="c",instance="r1",cause="pod_crashing",severity="warning",kind="Pod",namespace="b",name="web"}', values: '_x8 1x22'}
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertname="QuarterdeckProblem"})
+        eval_time: 90s
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+      - expr: count by (namespace) (ALERTS{alertname="QuarterdeckProblem"})
+        eval_time: 4m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}, {labels: '{namespace="b"}', value: 1}]
+    alert_rule_test:
+      - alertname: QuarterdeckProblem
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {cluster: c, cause: pod_crashing, severity: warning, kind: Pod, namespace: a, name: web}
+            exp_annotations:
+              summary: Pod a/web of the cluster c has the problem pod_crashing.
+              action: &problem qd status and qd console show why, and how to solve it. qd timeline shows what has happened before. See docs/operating/troubleshooting.md
+          - exp_labels: {cluster: c, cause: pod_crashing, severity: warning, kind: Pod, namespace: b, name: web}
+            exp_annotations: {summary: Pod b/web of the cluster c has the problem pod_crashing., action: *problem}
+          - exp_labels: {cluster: c, cause: pod_crashing, severity: warning}
+            exp_annotations: {summary: The cluster c has the problem pod_crashing., action: *problem}
+
+  - name: QuarterdeckNoReplicaFound
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '_x8 1x8'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 90s
+        exp_samples: [{labels: '{alertname="QuarterdeckNoReplicaFound"}', value: 1}]
+      - {expr: ALERTS, eval_time: 3m, exp_samples: []}
+      # A restarted Prometheus still has the samples from before, which count as current for five minutes.
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="QuarterdeckNoReplicaFound"}', value: 1}]
+
+  - name: QuarterdeckLinkDown
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_peer_connected{cluster="c",instance="i1",member="r1",peer="r2"}', values: '0x20'}
+      - {series: 'quarterdeck_peer_connected{cluster="c",instance="i1",member="r1",peer="dead"}', values: '0x20'}
+      - {series: 'quarterdeck_peer_connected{cluster="c",instance="i2",member="r2",peer="r1"}', values: '1x20'}
+      - {series: 'quarterdeck_peer_connected{cluster="c",instance="i3",member="dead",peer="r1"}', values: '1 stale'}
+    promql_expr_test:
+      - expr: count by (member, peer) (ALERTS{alertstate="firing", alertname="QuarterdeckLinkDown"})
+        eval_time: 2m
+        exp_samples: [{labels: '{member="r1",peer="r2"}', value: 1}]
+
   - name: QuarterdeckReplicaDown
     interval: 15s
     input_series:
@@ -265,23 +315,34 @@ tests:
   - name: QuarterdeckArchiveBehind
     interval: 15s
     input_series:
-      - {series: 'quarterdeck_archive_lag_seconds{cluster="c",instance="r1"}', values: '90x20'}
-      - {series: 'quarterdeck_archive_lag_seconds{cluster="c",instance="r2"}', values: 'NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN'}
-    promql_expr_test:
-      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckArchiveBehind"})
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="a",instance="r1",part="objects",survives="machines"}', values: '90x20'}
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="b",instance="r1",part="objects",survives="data_directories"}', values: 'Inf Inf Inf Inf Inf Inf Inf Inf Inf'}
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="c",instance="r1",part="objects",survives="nothing"}', values: 'Inf Inf Inf Inf Inf Inf Inf Inf Inf'}
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="d",instance="r1",part="volumes",survives="machines"}', values: '3000x20'}
+    alert_rule_test:
+      - alertname: QuarterdeckArchiveBehind
         eval_time: 2m
-        exp_samples: [{labels: "{}", value: 1}]
+        exp_alerts:
+          - exp_labels: {cluster: a, survives: machines, severity: critical}
+            exp_annotations:
+              summary: Losing all machines of a now would lose the last 1m 30s of changes to objects.
+              action: &copy qd status and qd backup status say why the copy takes no writes. See docs/operating/monitoring.md#data-at-risk
+          - exp_labels: {cluster: b, survives: data_directories, severity: critical}
+            exp_annotations:
+              summary: Losing all data directories of b now would lose an unknown period of changes to objects.
+              action: *copy
 
   - name: QuarterdeckLeaderDoesNotArchive
     interval: 15s
     input_series:
-      - {series: 'etcd_server_is_leader{cluster="c",instance="r1"}', values: '1x20'}
-      - {series: 'quarterdeck_archive_index{cluster="c",instance="r2"}', values: '0x20'}
-      - {series: 'quarterdeck_archive_lag_seconds{cluster="c",instance="r2"}', values: 'NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN'}
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="c",instance="r1",part="objects",survives="nothing"}', values: 'Inf Inf Inf Inf Inf Inf Inf Inf Inf'}
+      - {series: 'quarterdeck_archive_shared{cluster="c",instance="r2"}', values: '1x20'}
+      - {series: 'quarterdeck_data_at_risk_seconds{cluster="d",instance="r1",part="objects",survives="nothing"}', values: 'Inf Inf Inf Inf Inf Inf Inf Inf Inf'}
+      - {series: 'quarterdeck_archive_shared{cluster="d",instance="r2"}', values: '0x20'}
     promql_expr_test:
-      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckLeaderDoesNotArchive"})
+      - expr: count by (cluster) (ALERTS{alertstate="firing", alertname="QuarterdeckLeaderDoesNotArchive"})
         eval_time: 2m
-        exp_samples: [{labels: "{}", value: 1}]
+        exp_samples: [{labels: '{cluster="c"}', value: 1}]
 
   - name: QuarterdeckArchiveGap
     interval: 15s

@@ -6,19 +6,26 @@
 #
 # Replicas export the diagnosis of qd status as quarterdeck_problems, and QuarterdeckProblem fires for each of its
 # causes. A cause has a rule of its own if a replica cannot report it, or if agents or older releases have it too.
+#
+# Actions name only commands that the role quarterdeck:on-call may use. The manual has the repairs that need more.
 groups:
   - name: quarterdeck-diagnosis
     rules:
       - alert: QuarterdeckProblem
-        expr: max by (cluster, cause, severity) (quarterdeck_problems{
+        # One alert for each named object, and one more for a cause with problems that no series names.
+        expr: max by (cluster, cause, severity, kind, namespace, name) (quarterdeck_problem_objects)
+          or max by (cluster, cause, severity) (quarterdeck_problems{
           cause!~"no_leader|states_differ|store_nearly_full|replica_slow|requests_refused|inbox_drops",
-          cause!~"archive_behind|certificate_expires|certificate_refused|nodes_silent"}) > 0
+          cause!~"archive_behind|certificate_expires|certificate_refused|nodes_silent|link_down"}
+          unless quarterdeck_problems <= sum without (kind, namespace, name) (quarterdeck_problem_objects)) > 0
         for: 1m
         # A new leader needs some seconds to examine nodes and pods.
         keep_firing_for: 30s
         annotations:
-          summary: The cluster {{ $labels.cluster }} has the problem {{ $labels.cause }}.
-          action: qd status and qd console show where it is, why, and how to solve it. See docs/operating/troubleshooting.md
+          summary: >-
+            {{ if $labels.name }}{{ $labels.kind }} {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.name }} of the
+            {{- else }}The{{ end }} cluster {{ $labels.cluster }} has the problem {{ $labels.cause }}.
+          action: qd status and qd console show why, and how to solve it. qd timeline shows what has happened before. See docs/operating/troubleshooting.md
 
   - name: quarterdeck-control-plane
     rules:
@@ -34,13 +41,30 @@ groups:
         annotations:
           summary: At least half of the voting control-plane replicas or etcd members of {{ $labels.cluster }} are down, and nothing can be written.
           action: Do not reboot a survivor. Start the others again with their data directories. See docs/operating/disasters.md#the-majority-is-lost
+      - alert: QuarterdeckNoReplicaFound
+        # Replicas list the targets, so a Prometheus that starts while all of them are down has none.
+        expr: absent_over_time(up{job="kube-apiserver"}[1m])
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus finds no control-plane replica of {{ or $externalLabels.cluster "the cluster" }}, so all of them may be down.
+          action: qd status shows whether any answers. If one does, repair the service discovery of Prometheus. See docs/operating/disasters.md#the-majority-is-lost
       - alert: QuarterdeckReplicaDown
         expr: up{job="kube-apiserver"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The control-plane replica at {{ $labels.instance }} does not answer.
-          action: Start it again with its data directory. If its data is lost, let it join again (qd join --rejoin). See docs/operating/disasters.md#one-machine-is-lost
+          action: Start it again with its data directory. If its data is lost, qd status shows how it joins again. See docs/operating/disasters.md#one-machine-is-lost
+      - alert: QuarterdeckLinkDown
+        # A replica cannot tell a cut link from a dead peer. So the peer must report too.
+        expr: quarterdeck_peer_connected == 0
+          and on (cluster, peer) label_replace(max by (cluster, member) (quarterdeck_peer_connected), "peer", "$1", "member", "(.+)")
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The control-plane replicas {{ $labels.member }} and {{ $labels.peer }} run, but have no link.
+          action: qd status shows why. Check the network and the firewalls between them. See docs/operating/troubleshooting.md
       - alert: QuarterdeckNoLeader
         expr: etcd_server_has_leader == 0
         for: 30s
@@ -53,7 +77,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Control-plane replicas of {{ $labels.cluster }} had different states at one entry of the log.
-          action: The odd one has stopped. Let it join again (qd join --rejoin), and keep its old data for a report. See docs/operating/disasters.md#one-machine-is-lost
+          action: The odd one has stopped. Let it join again from its machine, and keep its old data for a report. See docs/operating/disasters.md#one-machine-is-lost
       - alert: QuarterdeckDiskRefuses
         expr: quarterdeck_disk_failed == 1
         for: 15s
@@ -100,26 +124,30 @@ groups:
   - name: quarterdeck-backups
     rules:
       - alert: QuarterdeckArchiveBehind
-        expr: max by (cluster) (quarterdeck_archive_lag_seconds) > 60
+        expr: max by (cluster, survives) (quarterdeck_data_at_risk_seconds{part="objects", survives!="nothing"}) > 60
         for: 1m
+        # The series is absent during an election.
+        keep_firing_for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Losing {{ $labels.cluster }} now would lose the last {{ $value | humanizeDuration }}.
-          action: The leader's log says why the archive does not take it (event=archive-failed). See docs/operating/backup.md#snapshots-and-archives
+          summary: >-
+            Losing all {{ if eq $labels.survives "machines" }}machines{{ else }}data directories{{ end }} of {{ $labels.cluster }}
+            now would lose {{ if gt $value 1e12 }}an unknown period{{ else }}the last {{ $value | humanizeDuration }}{{ end }}
+            of changes to objects.
+          action: qd status and qd backup status say why the copy takes no writes. See docs/operating/monitoring.md#data-at-risk
       - alert: QuarterdeckLeaderDoesNotArchive
-        expr: (etcd_server_is_leader == 1 unless on (instance) quarterdeck_archive_lag_seconds >= 0)
-          and on (cluster) count by (cluster) (quarterdeck_archive_index)
+        expr: quarterdeck_data_at_risk_seconds{survives="nothing"} and on (cluster) quarterdeck_archive_shared == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Nothing is archived while the control-plane replica at {{ $labels.instance }} leads.
-          action: It was started without --archive, which others have. Start it with the same, or qd leader move. See docs/operating/backup.md#snapshots-and-archives
+          action: It was started without --archive, which others have. Restart it with the same flag. See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckArchiveGap
         expr: increase(quarterdeck_archive_gaps_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: Some states of {{ $labels.cluster }} are in no archive and cannot be restored.
-          action: What came after is archived again. qd snapshot list shows the gap. See docs/operating/backup.md#snapshots-and-archives
+          action: What came after is archived again. The leader's log has the place (event=archive-gap). See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckSnapshotOld
         expr: time() - max by (cluster) (quarterdeck_backup_last_success_timestamp_seconds > 0) > 1800
         for: 1m
@@ -143,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) ends in {{ $value | humanizeDuration }}.
-          action: qd certs renew; running processes take the new one up. See docs/operating/access.md#certificates
+          action: Renew it on that machine; running processes take the new one up. See docs/operating/access.md#certificates
       - alert: QuarterdeckCertificateNotTaken
         # The series starts at the first refusal, which increase() does not count.
         expr: quarterdeck_certificate_reloads_total{result="refused"} unless

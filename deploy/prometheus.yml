@@ -8,6 +8,7 @@
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
+  external_labels: {cluster: local}
 
 rule_files: [alerts.yml]
 

@@ -115,7 +115,9 @@ def configuration(
             )
         )
     intervals = {"scrape_interval": f"{interval_s}s", "evaluation_interval": f"{interval_s}s"}
-    whole = {"global": intervals, "rule_files": [str(rules)], "scrape_configs": jobs}
+    # An alert about missing targets has no series from which it could take the label.
+    common = {**intervals, "external_labels": {"cluster": cluster}}
+    whole = {"global": common, "rule_files": [str(rules)], "scrape_configs": jobs}
     return "# Written by qd prometheus.\n" + yaml.safe_dump(whole, sort_keys=False, default_flow_style=None, width=120)
 
 

@@ -100,8 +100,8 @@ def render(found: ClusterStatus, console: Console) -> None:
     for one in [one for one in found.callers if is_noisy(one.refused) or one.load >= _LOAD_MIN][:_CALLERS_MAX]:
         rates = f"{one.started:.0f} requests a second, {one.refused:.0f} refused, {one.load:.0%} of a processor"
         _print(console, printable(f"busy caller: {one.caller} ({one.operation}): {rates}"))
-    if found.archive_lag_seconds is not None:
-        _print(console, f"archive: {found.archive_lag_seconds:.1f} s behind")
+    if found.data_at_risk is not None:
+        _print(console, f"data at risk: {found.data_at_risk}")
     if found.backups is not None:
         said = f"{found.backups['place']}; see `qd backup status`" if found.backups else backups.NONE
         _print(console, printable(f"backups: {said}"))
@@ -119,12 +119,9 @@ def render(found: ClusterStatus, console: Console) -> None:
         ]
         _print(console, table(["ETCD MEMBER", "ANSWERS", "VERSION", "TERM", "BYTES"], members))
     console.print()
-    rows = [[n.name, n.status, str(n.pods), str(n.pid or "-")] for n in found.nodes]
-    _print(console, table(["NODE", "STATUS", "PODS", "PID"], rows))
-    console.print()
-    phases = ", ".join(f"{count} {phase}" for phase, count in found.pods.items()) or "none"
-    ready = f"{found.pods_ready} ready" if found.leader else "no node can report without a leader"
-    _print(console, f"pods: {phases}; {ready}")
+    _print(console, _workload(found))
+    for check in found.unchecked:
+        _print(console, f"not checked, for lack of an administrator's certificate: {check}")
     for risk in found.risks[:_RISKS_MAX]:
         _print(console, f"risk: {risk}")
     if len(found.risks) > _RISKS_MAX:
@@ -135,6 +132,19 @@ def render(found: ClusterStatus, console: Console) -> None:
         _print(console, f"! {printable(problem)}")
     if len(found.problems) > _PROBLEMS_MAX:
         _print(console, f"! and {len(found.problems) - _PROBLEMS_MAX} more problems: qd status -o yaml")
+
+
+def _workload(found: ClusterStatus) -> str:
+    if _lacks_workload(found) or (found.replicas and not any(r.version for r in found.replicas)):
+        return "nodes and pods: unknown"
+    rows = [[n.name, n.status, str(n.pods), str(n.pid or "-")] for n in found.nodes]
+    phases = ", ".join(f"{count} {phase}" for phase, count in found.pods.items()) or "none"
+    ready = f"{found.pods_ready} ready" if found.leader else "no node can report without a leader"
+    return f"{table(['NODE', 'STATUS', 'PODS', 'PID'], rows)}\n\npods: {phases}; {ready}"
+
+
+def _lacks_workload(found: ClusterStatus) -> bool:
+    return any(one.cause == "workload_unknown" for one in found.findings)
 
 
 def _managers(replicas: Sequence[ReplicaRow]) -> str:
@@ -191,5 +201,5 @@ async def status(context: click.Context, output: str, watch: bool, check: bool) 
         if why := await settings_of(context).obstacle():
             click.echo(why, err=True)
         context.exit(EXIT_REFUSED)
-    if (check and found.problems) or any(one.cause == "workload_unknown" for one in found.findings):
+    if (check and found.problems) or _lacks_workload(found):
         context.exit(EXIT_REFUSED)

@@ -29,8 +29,8 @@ __all__ = ["read_timeline", "timeline", "timeline_text"]
 async def timeline(context: click.Context, since: float | None, output: str) -> None:
     """Show maintenance, elections, lost machines, moved addresses, fail-overs and outages of Services.
 
-    It needs an administrator's certificate, but no majority. If a replica does not answer, the command shows what the
-    others know, and exits with 1.
+    It needs the role quarterdeck:on-call or an administrator, but no majority. If a replica does not answer, the
+    command shows what the others know, and exits with 1.
     """
     entries, silent = await read_timeline(settings_of(context), SHOWN_S if since is None else since)
     print_report(output, [*map(_as_json, entries)], timeline_text(entries))

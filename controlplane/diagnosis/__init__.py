@@ -18,6 +18,7 @@ module            content
 ``cloud``         a cloud provider that fails
 ``published``     problems that other programs store in the cluster, such as a missing API address
 ``backups``       the state of the backups, which is shown beside the problems
+``data_at_risk``  what a disaster would lose now
 ``timeline``      what has happened in the last 30 days
 ================  ================================================================================
 

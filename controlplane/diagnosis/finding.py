@@ -27,6 +27,7 @@ class ClusterFinding:
         critical: whether clients are not served, or data is at risk.
         blocks_upgrade: whether the restart of a replica is unsafe while the problem lasts.
         pods: the affected pods, as NAMESPACE/NAME.
+        kind, namespace, name: the object that has the problem, for the labels of alerts. Pods are named in ``pods``.
     """
 
     cause: str
@@ -38,6 +39,9 @@ class ClusterFinding:
     critical: bool = False
     blocks_upgrade: bool = False
     pods: tuple[str, ...] = ()
+    kind: str = ""
+    namespace: str = ""
+    name: str = ""
 
     def __str__(self) -> str:
         count = f"{len(self.pods)} pods of " if len(self.pods) > 1 else ""
@@ -59,6 +63,7 @@ class ClusterFinding:
         return operator_pb2.Finding(
             cause=self.cause, what=encodable(self.what), remedy=self.remedy, about=self.about, status=self.status,
             since_ms=self.since_ms or 0, critical=self.critical, blocks_upgrade=self.blocks_upgrade,
+            kind=self.kind, namespace=self.namespace, name=self.name,
         )  # fmt: skip
 
     @classmethod
@@ -66,7 +71,7 @@ class ClusterFinding:
         """The inverse of :meth:`to_message`."""
         return cls(
             message.cause, message.what, message.remedy, message.about, message.status, message.since_ms or None,
-            message.critical, message.blocks_upgrade,
+            message.critical, message.blocks_upgrade, kind=message.kind, namespace=message.namespace, name=message.name,
         )  # fmt: skip
 
 

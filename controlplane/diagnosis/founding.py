@@ -21,4 +21,6 @@ def of_refused_nodes(names: Iterable[str]) -> Iterator[ClusterFinding]:
             f"the file '{LINEAGE_FILE}' in its agent's state directory",
             about=f"Node {name}",
             critical=True,
+            kind="Node",
+            name=name,
         )

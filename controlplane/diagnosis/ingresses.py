@@ -20,7 +20,10 @@ def of_ingresses(ingresses: Iterable[Unstructured], classes: Iterable[Unstructur
     ours = built_in_classes(classes)
     for ingress in sorted(ingresses, key=queue_key):
         if class_of(ingress) in ours and (found := restriction_of(ingress.metadata.annotations)):
-            yield ClusterFinding("ingress_refused", found.problem, found.remedy, f"Ingress {queue_key(ingress)}")
+            yield ClusterFinding(
+                "ingress_refused", found.problem, found.remedy, f"Ingress {queue_key(ingress)}",
+                kind="Ingress", namespace=ingress.metadata.namespace, name=ingress.metadata.name,
+            )  # fmt: skip
 
 
 async def read_ingress_findings(client: ApiClient) -> list[ClusterFinding]:

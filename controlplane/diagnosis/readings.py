@@ -74,7 +74,7 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         left_mib = now.get((_RESERVE, ""), 0.0) / 2**20
         what = f"the disk of {name} is full; the replica closes when it has used its reserve ({left_mib:.0f} MiB left)"
         remedy = "Free space on that machine, or delete the pods or claims that fill the disk if nobody needs them"
-        yield ClusterFinding("disk_full", what, remedy, critical=True)
+        yield ClusterFinding("disk_full", what, remedy, critical=True, kind="Replica", name=name)
     if len(readings) > _RECENT and is_late(recent) and is_late(readings[-2]):
         what = f"{name} is short of processor time: its timers are often more than {_LATE_S} s late"
         yield ClusterFinding("replica_slow", what, "Stop other programs on its machine, or give it more processor time")

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from controlplane.base.releases import WAY_FORWARD
+from controlplane.diagnosis.data_at_risk import BEHIND_S
 from controlplane.diagnosis.finding import ClusterFinding, listed
 from controlplane.pb.quarterdeck.v1.operator_pb2 import CallerLoad, StatusResponse
 
@@ -17,7 +18,6 @@ __all__ = ["ReplicaAnswer", "busiest_callers", "is_noisy", "of_one_replica", "of
 _CLOCK_S: Final = 2.0
 #: If a replica is further behind the end of the log than this, it is still catching up.
 _BEHIND_ENTRIES: Final = 200
-_ARCHIVE_LAG_S: Final = 60.0
 _NOISY_MAX: Final = 3
 #: A caller is noisy above this many refusals a second. A replica that stalls for a quarter of a request's timeout also
 #: refuses the request of a quiet caller, which then repeats it.
@@ -78,10 +78,11 @@ def of_replicas(
 
 
 def of_one_replica(status: StatusResponse) -> list[ClusterFinding]:
-    """Return the problems that one replica can see without the statuses of the others."""
+    """Return the problems that one replica can see without the statuses of the others. It cannot tell a cut link from a
+    dead peer, so it reports neither."""
     heard = {status.name: status}
     found = [*_catching_up(heard), *_reported(heard), *_noisy([status]), *_of_status(status)]
-    found += [_link_down(status.name, member.name, member.unreached) for member in status.members if member.unreached]
+    found += [too_old(member.unreached) for member in status.members if member.unreached.endswith(WAY_FORWARD)]
     return found if status.leader else [_NO_LEADER, *found]
 
 
@@ -173,6 +174,8 @@ def _catching_up(heard: _Heard) -> Iterator[ClusterFinding]:
                 "replica_behind",
                 f"{name} is catching up: it has applied {applied:,} of {end:,} log entries ({applied / end:.0%})",
                 "If it makes no progress, check its disk, processor and network",
+                kind="Replica",
+                name=name,
             )
 
 
@@ -267,12 +270,15 @@ def _of_status(status: StatusResponse) -> Iterator[ClusterFinding]:
             "manager_down",
             f"the manager process of {name} has ended or hangs, so it cannot run controllers and scheduler",
             f"{name} starts a new one. If this lasts, its log has the reason (event=manager_ended)",
+            kind="Replica",
+            name=name,
         )
     if not status.non_voting and any(member.learner for member in status.members if member.name == name):
         what = f"{name} is a learner: it does not vote, so it adds no safety"
-        yield ClusterFinding("learner", what, f"When it has caught up, run `qd member promote {name}`")
-    if status.archive_lag_seconds > _ARCHIVE_LAG_S:
-        what = f"the writes of the last {status.archive_lag_seconds:.0f} s are in no archive"
+        remedy = f"When it has caught up, run `qd member promote {name}`"
+        yield ClusterFinding("learner", what, remedy, kind="Replica", name=name)
+    if status.archive_lag_seconds > BEHIND_S:
+        what = f"the safest copy of the objects is more than {BEHIND_S:.0f} s behind"
         yield ClusterFinding(
             "archive_behind", what, f"The log of {name} says why (event=archive-failed)", critical=True
         )

@@ -55,7 +55,7 @@ TEXT_BYTES_MAX: Final = 400
 _TIMEOUT_S: Final = 3.0
 _ADVICE: Final = {
     Code.UNIMPLEMENTED: "this replica's release has no timeline; run `qd upgrade`",
-    Code.PERMISSION_DENIED: "the timeline covers all namespaces, so reading it needs an administrator's certificate",
+    Code.PERMISSION_DENIED: "the timeline covers all namespaces, so reading it needs the role quarterdeck:on-call",
 }
 
 

@@ -72,7 +72,7 @@ def of_nodes(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
     for name, some in blamed.items():
         names = listed([one.about.removeprefix("Node ") for one in some])
         what = f"{names} report that {some[0].what}"
-        yield replace(some[0], about=f"Node {name}", what=what)
+        yield replace(some[0], about=f"Node {name}", what=what, name=name)
 
 
 def _of_each_node(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
@@ -84,7 +84,9 @@ def _of_each_node(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
         if node_is_out_of_service(node):
             name = node.metadata.name
             what, remedy = "it is back, but gets no pods", f"Run `kubectl taint node {name} {OUT_OF_SERVICE}-`"
-            yield ClusterFinding("node_out_of_service", what, remedy, f"Node {name}", "out of service")
+            yield ClusterFinding(
+                "node_out_of_service", what, remedy, f"Node {name}", "out of service", kind="Node", name=name
+            )
         for kind, (cause, remedy) in _CONDITIONS.items():
             if kind in conditions and conditions[kind].status == "True":
                 yield _of_condition(cause, node, kind, conditions[kind], remedy)
@@ -112,7 +114,8 @@ def _not_serving(node: Node, conditions: Mapping[str, NodeCondition]) -> Cluster
 def _of_condition(cause: str, node: Node, status: str, condition: NodeCondition, remedy: str) -> ClusterFinding:
     what = (condition.message or condition.reason)[:_REASON_CHARS_MAX]
     since_ms = condition.lastTransitionTime.seconds * 1000 or None
-    return ClusterFinding(cause, what, remedy, f"Node {node.metadata.name}", status, since_ms)
+    name = node.metadata.name
+    return ClusterFinding(cause, what, remedy, f"Node {name}", status, since_ms, kind="Node", name=name)
 
 
 # -- pods -------------------------------------------------------------------------------------------------------------
@@ -155,7 +158,7 @@ def of_pods(pods: Iterable[Pod], now_ms: int, onsets: Mapping[str, int] | None =
         found.append(
             ClusterFinding(
                 cause, _reason(group[0])[:_REASON_CHARS_MAX], remedy, f"{about} in {namespace}", status,
-                min(filter(None, times), default=None), pods=tuple(map(queue_key, group)),
+                min(filter(None, times), default=None), pods=tuple(map(queue_key, group)), kind="Pod",
             )
         )  # fmt: skip
     return found

@@ -18,45 +18,58 @@ _SEE_STATUS: Final = "See `qd backup status`"
 
 
 class BackupProblem(NamedTuple):
-    """Something that the operator must fix. ``cause`` is a label of metrics."""
+    """Something that the operator must fix. ``cause`` and the fields that name the object are labels of metrics."""
 
     cause: str
     what: str
     remedy: str
+    kind: str = ""
+    namespace: str = ""
+    name: str = ""
+
+
+def _object(subject: str, part: str) -> tuple[str, str, str]:
+    """Return the kind, namespace and name of the claim with which a subject ends, or else of that part's backup."""
+    namespace, name = split_key(subject.rpartition(" ")[2])
+    return ("PersistentVolumeClaim", namespace, name) if namespace else ("Backup", "", part)
 
 
 def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
     """Yield the problems. Overdue work is found by the clock, so it is found even if its process has died."""
     plan, objects, volumes = status.plan, status.objects, status.volumes
-    for subject, why in (*objects.failures.items(), *volumes.failures.items()):
-        remedy = "When that is fixed, run `qd backup now`"
-        if subject == SUSPENDED:
-            remedy = f"If it replaces the original, run {_enable(status)}; give a copy another location"
-        yield BackupProblem("backup_failed", f"{subject}: {why}", remedy)
+    for part, report in (("objects", objects), ("volumes", volumes)):
+        for subject, why in report.failures.items():
+            remedy = "When that is fixed, run `qd backup now`"
+            if subject == SUSPENDED:
+                remedy = f"If it replaces the original, run {_enable(status)}; give a copy another location"
+            yield BackupProblem("backup_failed", f"{subject}: {why}", remedy, *_object(subject, part))
     for claim, what in volumes.losses.items():
         which = "-n {} --claim {}".format(*split_key(claim))
         remedy = f"Run `qd backup undo {which}` for the replaced files, or `qd backup accept {which}`"
-        yield BackupProblem("volume_lost_writes", f"{claim} {what}", remedy)
+        yield BackupProblem("volume_lost_writes", f"{claim} {what}", remedy, *_object(claim, "volumes"))
     for subject, what in volumes.warnings.items():
-        yield BackupProblem("volume_at_risk", f"{subject} {what}", _SEE_STATUS)
+        yield BackupProblem("volume_at_risk", f"{subject} {what}", _SEE_STATUS, *_object(subject, "volumes"))
     if not plan.enabled or SUSPENDED in volumes.failures:
         return
     if is_overdue(max(objects.checked_ms, plan.since_ms), OBJECTS_REPORT_S, now_ms):
         what = "no control-plane replica reports that it archives the objects"
-        yield BackupProblem("backup_overdue", what, "See the log of the leader")
-    if volumes.waiting_since_ms and is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms):
+        yield BackupProblem("backup_overdue", what, "See the log of the leader", "Backup", name="objects")
+    for claim, what in volumes.overdue.items():
+        yield BackupProblem("backup_overdue", f"{claim} {what}", _SEE_STATUS, *_object(claim, "volumes"))
+    is_late = is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms)
+    if volumes.waiting_since_ms and is_late and not volumes.overdue:
         what = f"a volume has had no backup since {moment_text(volumes.waiting_since_ms)}"
-        yield BackupProblem("backup_overdue", what, _SEE_STATUS)
+        yield BackupProblem("backup_overdue", what, _SEE_STATUS, "Backup", name="volumes")
     for part, trial in status.trials.items():
         if trial.ended_ms and not trial.passed:
             what = f"the restore trial of the {part} failed: {trial.result}"
             remedy = "Repair the backup location, or choose another with `qd backup enable`; then run `qd backup trial`"
             if trial.intact:
                 remedy = "When that is fixed, run `qd backup now` and `qd backup trial`"
-            yield BackupProblem("backup_trial_failed", what, remedy)
+            yield BackupProblem("backup_trial_failed", what, remedy, "Backup", name=part)
         elif is_overdue(trial.ended_ms or plan.since_ms, plan.trial_every_s, now_ms):
             what = f"the restore trial of the {part} is overdue"
-            yield BackupProblem("backup_trial_overdue", what, "Run `qd backup trial`")
+            yield BackupProblem("backup_trial_overdue", what, "Run `qd backup trial`", "Backup", name=part)
 
 
 def gaps_of(
@@ -88,8 +101,8 @@ def summary_of(status: BackupStatus, now_ms: int) -> dict[str, str]:
     shown = {"place": plan.place if plan.enabled else f"{plan.place} (disabled)", "objects": "no backup yet"}
     if objects.point_ms:
         shown["objects"] = (
-            f"revision {objects.revision}, recovery point {moment_text(objects.point_ms)}; the archive was "
-            f"{span_text(objects.checked_ms - objects.point_ms)} behind {span_text(now_ms - objects.checked_ms)} ago"
+            f"revision {objects.revision}, recovery point {moment_text(objects.point_ms)} or later; "
+            f"reported {span_text(now_ms - objects.checked_ms)} ago"
         )
     elif objects.notes:
         shown["objects"] = "; ".join(objects.notes.values())

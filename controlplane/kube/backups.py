@@ -274,6 +274,7 @@ class BackupReport(JsonRecord):
         checked_ms: when the leader wrote this report about the objects.
         point_ms: the recovery point; for volumes, that of the volume with the oldest backup. 0: there is none.
         waiting_since_ms: the same, but a volume without a backup counts with the time of its creation.
+        overdue: the claims whose backups were overdue at the time of this report, each with a message.
         request: the number of the last request that has been carried out.
         progress, failures, notes: messages by claim, or by another subject. A note needs no action.
         losses: the writes that restores and fail-overs have lost or endangered, by claim. Each message stays until a
@@ -294,6 +295,7 @@ class BackupReport(JsonRecord):
     losses: dict[str, str] = field(default_factory=dict)
     settled_ms: int = 0
     warnings: dict[str, str] = field(default_factory=dict)
+    overdue: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,11 +18,14 @@ __all__ = ["GRAPHS", "PORT_OFFSET", "PROMETHEUS", "find_program", "graph_url", "
 PROMETHEUS: Final = "prometheus"
 #: Its port is this far above the port base.
 PORT_OFFSET: Final = 99
-#: Who leads, who is up, and writes per second. Each write increases the revision of the store.
+#: Who leads, who is up, and writes per second. The revision cannot count writes, because a restore makes it jump.
 GRAPHS: Final = (
     'sum by (replica) (etcd_server_is_leader{job="kube-apiserver"} or quarterdeck_store_leading) # who leads',
     'sum by (replica) (up{job="kube-apiserver"}) # who is up',
-    "irate(max(etcd_debugging_mvcc_current_revision)[5s:1s]) # writes per second",
+    (
+        'max(irate(etcd_server_proposals_committed_total{job="etcd"}[5s]))'
+        " or sum(irate(quarterdeck_raft_entry_writes_sum[5s])) # writes per second"
+    ),
 )
 
 

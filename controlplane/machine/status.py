@@ -18,6 +18,7 @@ from controlplane.client.operator_client import disk_problem, likely_leader_of
 from controlplane.diagnosis import backups, workload
 from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
+from controlplane.diagnosis.data_at_risk import DataAtRisk
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
 from controlplane.diagnosis.maintenance import LOCK_KEY, MaintenanceState
@@ -38,6 +39,7 @@ from controlplane.transport.tls import Reloader
 __all__ = ["CallerRow", "ClusterStatus", "NodeRow", "ReplicaRow", "StoreRow", "ask_replicas", "read_status"]
 
 _ASK_TIMEOUT_MS = 1_500
+_AS_ON_CALL = "Try again, as an administrator or with the role quarterdeck:on-call"
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +117,7 @@ class ClusterStatus:
     pods_ready: int
     #: One or two sentences for each problem, with its solution.
     problems: list[str]
-    #: Age of the oldest write that the leader has not archived. None if it does not archive, or there is no leader.
+    #: The leader's ``data_at_risk.objects_seconds``. None if that is unknown, or there is no leader.
     archive_lag_seconds: float | None
     #: The problems in parts.
     findings: list[ClusterFinding] = field(default_factory=list)
@@ -124,6 +126,10 @@ class ClusterStatus:
     backups: dict[str, str] | None = None
     #: What would make the next failure worse, with its solution. A risk is no problem.
     risks: list[str] = field(default_factory=list)
+    #: What a disaster would lose now. None if no replica tells.
+    data_at_risk: DataAtRisk | None = None
+    #: The checks that were left out, because only administrators may make them.
+    unchecked: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,16 +185,24 @@ async def read_status(
     of_nodes = {f"Node {name}": symptoms[at] for name, at in objects.silent.items()}
     explained = [one.with_symptom(of_nodes.get(one.about, "")) for one in objects.findings]
     maintenance = await _maintenance(reachable, credentials) if leader else []
+    unchecked = []
+    if maintenance is None:
+        unchecked.append("unfinished maintenance, and join tokens")
+        maintenance = []
+        if not any(answer.pid for answer in heard):  # the replicas have left out the private part of their status
+            what = "the problems of the replicas and the backups were not checked, because this user may not read them"
+            maintenance.append(ClusterFinding("diagnosis_unknown", what, _AS_ON_CALL))
     findings = diagnose(named, leader, [*maintenance, *explained], facts_of(local) if local else LocalFacts())
     lag_s = next((a.archive_lag_seconds for a in heard if a.HasField("archive_lag_seconds")), None)
     callers = [CallerRow(c.caller, c.operation, c.started, c.refused, c.load) for c in busiest_callers(heard)]
     return ClusterStatus(
         leader, term, replicas, objects.nodes, store, objects.pods, objects.ready, [*map(str, findings)], lag_s,
-        findings, callers, objects.backups, objects.risks,
+        findings, callers, objects.backups, objects.risks, DataAtRisk.of(heard, leader), unchecked,
     )  # fmt: skip
 
 
-async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[ClusterFinding]:
+async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[ClusterFinding] | None:
+    """Return the problems of maintenance and join tokens, or None if the user may not read them."""
     request = RangeRequest(key=LOCK_KEY, range_end=prefix_end(LOCK_KEY), serializable=True)
     async with EtcdClient(endpoints, credentials=tls, timeout_ms=2 * _ASK_TIMEOUT_MS, first=endpoints[0]) as store:
         try:
@@ -198,7 +212,9 @@ async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[Clust
             return [
                 ClusterFinding("maintenance_unknown", f"cannot read the maintenance lock: {error.message}", "Try again")
             ]
-        except StatusError as error:  # only administrators may use the etcd API
+        except StatusError as error:
+            if error.code is Code.PERMISSION_DENIED:  # only administrators may use the etcd API
+                return None
             if error.code is Code.UNIMPLEMENTED:  # without that API, there is no lock and no token
                 return []
             what = f"maintenance and join tokens were not checked: {error.message}"
@@ -292,7 +308,7 @@ async def _workload(
         backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
     except StatusError as error:
         what = f"the state of nodes and pods is unknown, because they cannot be read: {error.message}"
-        return _Workload(findings=[ClusterFinding("workload_unknown", what, "Try again, as a user who may list them")])
+        return _Workload(findings=[ClusterFinding("workload_unknown", what, _AS_ON_CALL)])
     finally:
         await client.close()
     found = _summary(nodes.items, pods.items, local, is_current=has_leader)

@@ -156,12 +156,15 @@ class LeaderWatch:
         self._died_at: dict[int, float] = {}
         #: (term, leader) of the last leader heard. A term never has a second leader.
         self.heard: tuple[int, int] = (0, 0)
+        #: When the last message of a leader really arrived. No excuse moves this time.
+        self.last_message_s = float("-inf")
 
     def on_heard(self, term: int, leader: int) -> None:
         """Handle a message that only the leader of ``term`` sends."""
         now = self._clock.monotonic()
         self.heard = term, leader
         self._heard_at = now
+        self.last_message_s = now
         died_at = self._died_at.get(leader)
         if died_at is not None and now - died_at > self._grace_s:
             del self._died_at[leader]  # the leader is alive, although its address refuses connections

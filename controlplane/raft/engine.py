@@ -274,6 +274,18 @@ class Engine(LibraryRaft):
         """See ``Elections.reason``."""
         return self._elections.reason
 
+    @property
+    def leader_heard_s(self) -> float:
+        """See ``LeaderWatch.last_message_s``."""
+        return self._elections.watch.last_message_s
+
+    @property
+    def majority_heard_s(self) -> float:
+        """The last time at which a majority had answered this replica as leader."""
+        answers = [self.answered_at(self._peers[peer_id]) or float("-inf") for peer_id in self.voters]
+        answers.append(self._clock.monotonic())
+        return sorted(answers, reverse=True)[len(answers) // 2]
+
     def tick(self) -> None:
         """Act on the time that has passed: elections, commits, heartbeats and appends."""
         was_leader, term = self.is_leader, self.term

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -54,6 +55,7 @@ from controlplane.raft.spacing import Spacing
 from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage, supersede
 from controlplane.raft.timeouts import Lateness, Processor
 from controlplane.raft.types import (
+    Failover,
     LeadershipListener,
     LogTail,
     Member,
@@ -183,6 +185,9 @@ class Replica:
         self._rand: Rand = rand or SystemRand()
         #: Why the last election that this replica won was held, and whether no other one has led since then.
         self.election_reason, self._led_last = "", False
+        #: None unless this replica leads, and its process has seen an earlier term.
+        self.failover: Failover | None = None
+        self._majority_heard_s = float("-inf")
         self._listeners: list[LeadershipListener] = []
         self._handlers: dict[str, PeerHandler] = {}
         self._open_disk = open_disk or (lambda: RealDisk(self._data_dir, create=self._create_data_dir))
@@ -508,6 +513,12 @@ class Replica:
         for term, leading in ready.leadership:
             if leading:
                 self._explain_election(term)
+                began_s = max(engine.leader_heard_s, self._majority_heard_s)
+                if math.isfinite(began_s):
+                    self.failover = Failover(self._clock.monotonic() - began_s, self._clock.wall_ms())
+            else:
+                self.failover = None
+                self._majority_heard_s = engine.majority_heard_s
             _log.info("leadership changed name=%s term=%d leading=%s", self._me.name, term, leading)
             for listener in self._listeners:
                 listener(term, leading)

@@ -335,6 +335,14 @@ class RaftHandle(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class Failover:
+    """The time from the last sign of a working leader until the next leader had applied its first entry."""
+
+    pause_s: float
+    ended_ms: int
+
+
 class RaftLogReader(Protocol):
     """One running replica, as the code that archives its log uses it. All methods must be called on its event loop."""
 

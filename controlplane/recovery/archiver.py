@@ -72,7 +72,7 @@ class Archiver:
     Args:
         note: returns the recorded result of an applied log entry.
         interval_s: maximum age of acknowledged writes that are not archived yet, while the archive can be reached.
-        is_measured: whether the metrics of the lag and the position describe this archive. A replica may have two.
+        is_measured: whether the metric of the position describes this archive. A replica may have two.
         is_shared: whether the other replicas use the same archive. If not, this replica also archives as a follower.
         new_worker: creates the thread for merges, given its name.
 
@@ -112,29 +112,38 @@ class Archiver:
         self._delay = AttemptDelay(clock)
         self._position: _Position | None = None
         self._backoff = Backoff(base_s=_RETRY_MIN_S, cap_s=_RETRY_MAX_S)
-        self._leads_since_ms: int | None = None
+        #: The last entry from before this replica began to archive. None: it does not archive at present.
+        self._inherited_index: int | None = None
+        #: The archive has all writes that were acknowledged before this time. None: no such time is known.
+        self._complete_ms: int | None = None
         #: Segments published since the last pack.
         self._loose: list[tuple[SegmentName, PackedSegment]] = []
         self._loose_since_s = 0.0
         self._to_merge: asyncio.Queue[list[tuple[SegmentName, PackedSegment]]] = asyncio.Queue(maxsize=1)
-        if is_measured:
-            metrics.ARCHIVE_LAG_S.set_function(lambda: math.nan if self._leads_since_ms is None else self.lag_s())
 
     def lag_s(self) -> float:
-        """Return the seconds since the oldest unarchived entry was applied, or 0 if all entries are archived or this
-        replica does not lead."""
-        since_ms, position = self._leads_since_ms, self._position
-        if since_ms is None or (position is not None and position.index >= self._reader.durable_index):
-            return 0.0
-        note = self._note(position.index + 1) if position is not None else None
-        return max(0.0, (self._clock.wall_ms() - (note.applied_at_ms if note is not None else since_ms)) / 1000)
+        """Return an upper bound for the age of the oldest write that is not archived, or 0 if there is no such write.
+
+        The bound is infinite until the inherited entries are archived. This replica may have applied them long after
+        their acknowledgement, for example at its start.
+        """
+        if self._inherited_index is None or (self._is_shared and not self._reader.leads):
+            return math.inf
+        now_ms = self._clock.wall_ms()
+        position = self._position
+        if position is not None and position.index >= self._inherited_index:
+            if (note := self._note(position.index + 1)) is not None:
+                self._complete_ms = note.applied_at_ms
+            elif position.index >= self._reader.durable_index:
+                self._complete_ms = now_ms
+        return math.inf if self._complete_ms is None else max(0.0, (now_ms - self._complete_ms) / 1000)
 
     async def run(self) -> None:
         """Archive until cancelled."""
         try:
             await run_until_first(self._run(), self._merge())
         finally:
-            self._leads_since_ms = None
+            self._inherited_index = None
 
     async def retry_now(self) -> None:
         """If the last attempt failed, retry without a delay and wait for the result."""
@@ -150,13 +159,15 @@ class Archiver:
             began_s = self._clock.monotonic()
             if self._is_shared and not self._reader.leads:
                 # Another replica may lead now and continue the archive. Read the position from the archive again later.
-                self._position = self._leads_since_ms = None
+                self._position = None
+                self._inherited_index = None
                 self._loose.clear()
                 self.failure = ""
                 await self._delay.sleep(min(_FOLLOWER_S, self._period_s))
                 continue
-            if self._leads_since_ms is None:
-                self._leads_since_ms = self._clock.wall_ms()
+            if self._inherited_index is None:
+                self._inherited_index = self._reader.durable_index
+                self._complete_ms = None
             try:
                 with keep_cancellation():
                     if self._position is None:

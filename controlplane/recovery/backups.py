@@ -39,6 +39,9 @@ _SCRATCH: Final = "backup.tmp"
 class Backups:
     """The archiver and the snapshot schedule of one replica. Call ``run`` while the replica runs, then ``close``.
 
+    Attributes:
+        archiver: None until it runs, or if there are only snapshots.
+
     Raises:
         ConfigError: the URL or the file of recipients is invalid.
     """
@@ -56,6 +59,7 @@ class Backups:
         clock: Clock,
         rand: Rand,
     ) -> None:
+        self.archiver: Archiver | None = None
         self._config = config
         self._reader = reader
         self._note = note
@@ -84,10 +88,11 @@ class Backups:
         repository = Repository(objects, cluster, self._keys)
         saver = Saver(self._reader, repository, worker, scratch=scratch, name=self._name, clock=self._clock)
         if part == "archive":
-            return Archiver(
+            self.archiver = Archiver(
                 self._reader, self._note, repository, saver, worker,
                 name=self._name, interval_s=config.interval_ms / 1000, clock=self._clock, is_shared=config.is_shared,
             )  # fmt: skip
+            return self.archiver
         return SnapshotSchedule(
             repository, saver, worker,
             every_s=config.snapshot_every_s, keep=config.keep, clock=self._clock, rand=self._rand,

@@ -1,17 +1,9 @@
-"""Metrics of backups: the lag of the archive, the time of the last snapshot, and failures."""
+"""Metrics of backups: the end of the archive, the time of the last snapshot, and failures."""
 
 from __future__ import annotations
 
-import math
-
 from prometheus_client import Counter, Gauge
 
-ARCHIVE_LAG_S = Gauge(
-    "quarterdeck_archive_lag_seconds",
-    "As leader: age of the oldest applied log entry that is not archived. These writes are lost if all replicas are "
-    "lost now. NaN: this replica does not archive at present.",
-)
-ARCHIVE_LAG_S.set(math.nan)
 ARCHIVED_INDEX = Gauge("quarterdeck_archive_index", "As leader: index of the last archived log entry.")
 ARCHIVED_ENTRIES = Counter("quarterdeck_archive_entries_total", "Log entries archived by this process.")
 ARCHIVED_BYTES = Counter("quarterdeck_archive_bytes_total", "Bytes of the archived log entries, before compression.")

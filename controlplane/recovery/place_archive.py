@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import os
 import shutil
 import sys
@@ -95,6 +96,11 @@ class PlaceArchive:
         self._rand = rand
         self._request = 0
         self._request_failure = ""
+        self._archiver: Archiver | None = None
+
+    def lag_s(self) -> float:
+        """See ``Archiver.lag_s``."""
+        return math.inf if self._archiver is None else self._archiver.lag_s()
 
     async def run(self) -> None:
         """Archive until cancelled. Raises ConfigError if the settings are invalid."""
@@ -125,6 +131,7 @@ class PlaceArchive:
                 replica.log, replica.recording.note, *tools("log"),
                 name=replica.name, interval_s=INTERVAL_MS / 1000, clock=clock, is_measured=False, new_worker=Worker,
             )  # fmt: skip
+            self._archiver = archiver
             keep = KeepRules(
                 max(1, settings.keep_last), settings.keep_hourly, settings.keep_daily, spared_ms=settings.spared_ms
             )
@@ -212,13 +219,14 @@ class PlaceArchive:
                 advanced_ms = now_ms
             is_silent = now_ms - max(advanced_ms, written.checked_ms) >= 1000 * _SILENT_S
             is_due = is_silent or now_ms - written.checked_ms >= 1000 * OBJECTS_REPORT_S
-            if not (is_news or is_due) or not (archiver.revision or failure):
+            lag_s = archiver.lag_s()
+            if not (is_news or is_due) or not (math.isfinite(lag_s) or failure):
                 continue
             report = BackupReport(
                 now_ms, written.point_ms, revision=written.revision, request=self._request, failures=failures
             )
-            if archiver.revision:
-                report = replace(report, point_ms=now_ms - round(1000 * archiver.lag_s()), revision=archiver.revision)
+            if math.isfinite(lag_s):
+                report = replace(report, point_ms=now_ms - round(1000 * lag_s), revision=archiver.revision)
             try:
                 await write_status(self._client, "objects", report)
                 written = report

@@ -373,6 +373,7 @@ class App:
         for interceptor in (*guard, *(self.backend.guard if isinstance(self.backend, EmbeddedBackend) else ())):
             interceptor.may_use_etcd = self._may_use_etcd
             interceptor.may_everything = partial(self.api.access.may_everything, local=True)
+            interceptor.may_get = self.api.access.may_get
         self._audit: AuditRecorder | None = None
         recording: list[WrappingInterceptor] = []
         if config.audit is not None:
@@ -465,6 +466,7 @@ class App:
                 clock=self._clock, rand=self._rand,
             )  # fmt: skip
             self.diagnosis.sources.append(backups.findings)
+            self.diagnosis.risk_of_backups = backups.data_at_risk
             self._spawn(backups.run(), "backup-status")
         self._spawn(self._leader.run(), "leadership")
         self._spawn(self._start_later(), "start-later")

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.config import ReplicaConfig
+from controlplane.diagnosis.data_at_risk import BEHIND_S, DATA_DIRECTORIES, NOTHING
+from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.raft.types import RaftLogReader
 from controlplane.recovery.config import BackupConfig
@@ -38,15 +40,21 @@ def open_archive(
     )  # fmt: skip
 
 
-def describe_archive(backup: BackupConfig | None, status: StatusResponse) -> None:
-    if backup is None or not backup.interval_ms:
+def describe_archive(config: BackupConfig | None, backups: Backups | None, status: StatusResponse) -> None:
+    """Add the state of the archive to a replica's status. The backups of ``qd backup enable`` may replace its risk."""
+    status.data_at_risk.survives = NOTHING
+    status.data_at_risk.objects_seconds = math.inf
+    if config is None or not config.interval_ms:
         return
+    status.data_at_risk.survives = DATA_DIRECTORIES
     # A replica's own archive does not depend on the leader. `qd upgrade` of release 0.4 would refuse to continue if a
     # replica reported one while the leader has none.
-    status.archives = backup.is_shared
-    if status.leader == status.name:
-        from controlplane.recovery.metrics import ARCHIVE_LAG_S
-
-        lag_s = next(iter(ARCHIVE_LAG_S.collect())).samples[0].value
-        if not math.isnan(lag_s):  # the archiver has not started yet
-            status.archive_lag_seconds = lag_s
+    status.archives = config.is_shared
+    if status.leader != status.name or backups is None or (archiver := backups.archiver) is None:
+        return
+    status.data_at_risk.objects_seconds = archiver.lag_s()
+    if archiver.failure and archiver.lag_s() > BEHIND_S:
+        what = f"{status.name} cannot write to its --archive: {archiver.failure}"
+        remedy = "Repair that folder or bucket; the replica tries again within half a minute"
+        finding = ClusterFinding("archive_failed", what, remedy, kind="Replica", name=status.name)
+        status.findings.append(finding.to_message())

@@ -52,6 +52,7 @@ from controlplane.recovery.readability import read_encryption, why_unreadable
 from controlplane.recovery.recording import Recording, RecordingStore
 from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.member import is_here, keep_published
+from controlplane.server.peer_metrics import PeerMetrics
 from controlplane.server.refounding import note_served
 from controlplane.server.slow_leader import SlowLeader
 from controlplane.server.stream_guard import StreamGuard
@@ -317,6 +318,7 @@ class EmbeddedBackend:
         self.isolation_ms = 1_500
         self.collectors = (
             StateMetrics(self.store, self.raft, version=ETCD_VERSION, quota_bytes=self.kv.quota_bytes), self._clocks,
+            PeerMetrics(self.raft),
         )  # fmt: skip
 
     def routes(self) -> Iterable[Any]:
@@ -383,7 +385,10 @@ class EmbeddedBackend:
         status.problems.extend(filter(None, (self._check_space(), self._check_sound())))
         status.join_flags.extend(self._config.join_flags())
         status.non_voting = self._config.non_voting and self.raft.is_learner
-        describe_archive(self._config.backup, status)
+        if (failover := self.raft.failover) is not None:
+            status.last_failover.pause_seconds = failover.pause_s
+            status.last_failover.ended_ms = failover.ended_ms
+        describe_archive(self._config.backup, self._backups, status)
         self.describe(status)
         unreached = self.raft.unreached
         for member in status.members:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import logging
+import math
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -23,6 +24,7 @@ from controlplane.base.rand import Rand
 from controlplane.client.backup_objects import read_settings, write_settings, write_status
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError
 from controlplane.config import ReplicaConfig
+from controlplane.diagnosis.data_at_risk import MACHINES
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.kube.backup_health import problems_of
 from controlplane.kube.backups import (
@@ -34,6 +36,7 @@ from controlplane.kube.backups import (
     BackupStatus,
 )
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.pb.quarterdeck.v1.operator_pb2 import DataAtRisk
 from controlplane.server.backend import Backend
 
 __all__ = ["BackupFollower"]
@@ -74,12 +77,32 @@ class BackupFollower:
         self._clock = clock
         self._rand = rand
         self._status = BackupStatus.of({})
+        #: Returns the lag of the last archive that was started. It is infinite while that archive does not run.
+        self._lag_s: Callable[[], float] = lambda: math.inf
         #: Takes the place of the data directory for a replica that has none.
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
     def findings(self) -> Iterator[ClusterFinding]:
         for problem in problems_of(self._status, self._clock.wall_ms()):
-            yield ClusterFinding(*problem)
+            yield ClusterFinding(
+                problem.cause, problem.what, problem.remedy,
+                kind=problem.kind, namespace=problem.namespace, name=problem.name,
+            )  # fmt: skip
+
+    def data_at_risk(self) -> DataAtRisk | None:
+        """Return what the backup location lacks, or None if backups are off. Unless this replica's archive knows its
+        lag, the last report applies. So a failing location stays visible after an election or a restart."""
+        status = self._status
+        if not status.plan.enabled:
+            return None
+        now_ms = self._clock.wall_ms()
+        risk = DataAtRisk(survives=MACHINES, objects_seconds=self._lag_s())
+        # An older report may describe another location.
+        if math.isinf(risk.objects_seconds) and status.objects.point_ms > status.plan.since_ms:
+            risk.objects_seconds = max(0, now_ms - status.objects.point_ms) / 1000
+        if status.volumes.waiting_since_ms:
+            risk.volumes_seconds = max(0, now_ms - status.volumes.waiting_since_ms) / 1000
+        return risk
 
     async def run(self) -> None:
         """Follow the settings until cancelled."""
@@ -157,9 +180,11 @@ class BackupFollower:
             scratch,
             config.encryption_provider_config,
         )
-        await module.PlaceArchive(
+        archive = module.PlaceArchive(
             settings, replica, self._client, lambda: self._status, clock=self._clock, rand=self._rand
-        ).run()
+        )
+        self._lag_s = archive.lag_s
+        await archive.run()
 
     async def _finish_restore(self, settings: BackupSettings, cluster_id: int, data_dir: Path) -> None:
         """Continue the backups in the location from which this member was restored, if there is one."""

@@ -1,15 +1,15 @@
-"""Runs the diagnosis inside a replica: for the replica's status, and for the metric that the alert rules use."""
+"""Runs the diagnosis inside a replica: for the replica's status, and for the metrics that the alert rules use."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, deque
+import math
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Metric
-from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.api.flow.report import CallerLoads
 from controlplane.base.clock import Clock
@@ -23,8 +23,9 @@ from controlplane.diagnosis.replicas import of_one_replica
 from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES
 from controlplane.pb.etcd.rpc_pb2 import RangeResponse
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.pb.quarterdeck.v1.operator_pb2 import DataAtRisk, StatusResponse
 from controlplane.server.backend import CHANNEL, Backend, EmbeddedBackend
+from controlplane.server.diagnosis_metrics import ProblemCounts, backup_metrics, problem_metrics
 
 __all__ = ["ReplicaDiagnosis"]
 
@@ -53,6 +54,7 @@ class ReplicaDiagnosis:
 
     Attributes:
         sources: return further findings for the replica's status. They must not block.
+        risk_of_backups: returns the data at risk if backups are enabled. They survive more than the archive does.
     """
 
     def __init__(
@@ -76,9 +78,10 @@ class ReplicaDiagnosis:
         self._readings: deque[readings.Reading] = deque(maxlen=readings.READINGS_KEPT)
         self._round_trips_s: dict[str, deque[float]] = {}
         self._published = RangeResponse()
-        self._workload: Counter[tuple[str, str]] = Counter()
+        self._workload = ProblemCounts()
         self._periods_to_rest = 0
         self.sources: list[Callable[[], Iterable[ClusterFinding]]] = []
+        self.risk_of_backups: Callable[[], DataAtRisk | None] = lambda: None
 
     async def run(self) -> None:
         """Update the facts until cancelled."""
@@ -88,7 +91,11 @@ class ReplicaDiagnosis:
             await asyncio.gather(*map(_guarded, (self._read_published, self._time_links, self._examine_workload)))
 
     def add_to(self, status: StatusResponse) -> None:
-        """Add the findings and the busiest callers to the replica's status."""
+        """Add the data at risk, the findings and the busiest callers to the replica's status."""
+        if (risk := self.risk_of_backups()) is not None:
+            status.data_at_risk.CopyFrom(risk)
+        if status.leader == status.name and math.isfinite(status.data_at_risk.objects_seconds):
+            status.archive_lag_seconds = status.data_at_risk.objects_seconds
         status.wall_ms = now_ms = self._clock.wall_ms()
         found = [*readings.of_readings(status.name, self._readings, now_ms / 1000)]
         for peer, times_s in self._round_trips_s.items():
@@ -104,16 +111,17 @@ class ReplicaDiagnosis:
             )  # fmt: skip
 
     def describe(self) -> Iterator[Metric]:
-        """Yield the metric without values. Called by the registry."""
-        yield _metric()
+        """Yield the metrics without values. Called by the registry."""
+        yield from problem_metrics()
+        yield from backup_metrics(StatusResponse())
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the number of problems of each cause. Called by the registry at each scrape."""
-        counts = self._workload + Counter((one.cause, one.severity) for one in of_one_replica(self._backend.status()))
-        metric = _metric()
-        for labels, count in sorted(counts.items()):
-            metric.add_metric(labels, count)
-        yield metric
+        """Yield the problems and the data at risk. Called by the registry at each scrape."""
+        status = self._backend.status()
+        counts = ProblemCounts()
+        counts.add(of_one_replica(status))
+        yield from problem_metrics(counts, self._workload)
+        yield from backup_metrics(status)
 
     async def _take_reading(self) -> None:
         self._readings.append(readings.reading_of(self._registry.restricted_registry(readings.METRICS).collect()))
@@ -145,22 +153,23 @@ class ReplicaDiagnosis:
     async def _examine_workload(self) -> None:
         """Count the problems of nodes, pods and Ingresses. Only the leader does so, because its caches are current."""
         if self._backend.group.status().role != "leader":
-            self._workload, self._periods_to_rest = Counter(), 0
+            self._workload = ProblemCounts()
+            self._periods_to_rest = 0
             return
         if self._periods_to_rest:
             self._periods_to_rest -= 1
             return
-        counts: Counter[tuple[str, str]] = Counter()
+        counts = ProblemCounts()
         nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
         ingresses, classes = self._ingresses.list(), self._ingress_classes.list()
         self._periods_to_rest = (len(nodes) + len(pods) + len(ingresses)) // _OBJECTS_PER_PERIOD
         turns, began_s = CooperativeLoop(self._clock), self._clock.monotonic()
         for start in range(0, max(len(nodes), len(pods), len(ingresses)), _OBJECTS_AT_ONCE):
             part = slice(start, start + _OBJECTS_AT_ONCE)
-            for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
-                counts[one.cause, one.severity] += len(one.pods) or 1
+            counts.add(workload.of_nodes(nodes[part]))
+            counts.add(workload.of_pods(pods[part], now_ms))
             if ingresses[part]:
-                counts.update((one.cause, one.severity) for one in of_ingresses(ingresses[part], classes))
+                counts.add(of_ingresses(ingresses[part], classes))
             await turns.give()
         self._workload = counts
         busy_periods = min(_BUSY_PERIODS_MAX, int((self._clock.monotonic() - began_s) / _BUSY_S))
@@ -172,9 +181,3 @@ async def _guarded(step: Callable[[], Awaitable[None]]) -> None:
         await step()
     except Exception:  # catches defects too: an object that the rules cannot judge would stop one leader after another
         log.exception("event=diagnosis_failed")
-
-
-def _metric() -> GaugeMetricFamily:
-    return GaugeMetricFamily(
-        "quarterdeck_problems", "Problems that this replica sees, as in qd status.", labels=["cause", "severity"]
-    )

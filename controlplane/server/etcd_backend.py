@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 from prometheus_client.registry import Collector
@@ -37,6 +37,9 @@ from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.etcd_installation import InstallationCopy
 from controlplane.server.refounding import note_served, signs_of_service
 from controlplane.transport.tls import Reloader
+
+if TYPE_CHECKING:
+    from controlplane.recovery.backups import Backups
 
 #: The time that a failover takes after the failed leader's lease has expired. etcd checks for expired leases twice a
 #: second, and then a new leader must be elected.
@@ -109,6 +112,7 @@ class ExternalBackend:
         self.has_data = False
         #: The last replica that has led since the last term of this one.
         self._other_leader = ""
+        self._backups: Backups | None = None
         self._reading: asyncio.Task[None] | None = None
         self._taking_part: asyncio.Task[None] | None = None
 
@@ -206,6 +210,7 @@ class ExternalBackend:
         await asyncio.to_thread(note_served, self._config)
         cluster_id = self.group.status().cluster_id
         backups = open_archive(self._config, self.log, self.recording, self.kv, cluster_id, self._clock, self._rand)
+        self._backups = backups
         archive = [backups.run()] if backups else []
         try:
             await run_until_first(self.group.run(), self._keep_saving(), self._installation.run(), *archive)
@@ -232,7 +237,7 @@ class ExternalBackend:
         status.store_members.extend(self._survey.members)
         status.join_flags.extend(self._config.join_flags())
         status.findings.extend(one.to_message() for one in self._findings())
-        describe_archive(self._config.backup, status)
+        describe_archive(self._config.backup, self._backups, status)
         self.describe(status)
         return status
 

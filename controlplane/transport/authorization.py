@@ -7,8 +7,8 @@ admin        all methods (an admin is a user of the group ``system:masters``)
 user         methods with their own permission checks, plus health and reflection. In the resource API, roles
              decide (``access.gate``). In the etcd API, etcd's users and roles decide once they are enabled;
              before that, only users whose roles allow everything may use it. Users may not download, cut or
-             restore snapshots of the whole cluster. Only users whose roles allow everything get a replica's whole
-             status.
+             restore snapshots of the whole cluster. A replica's problems and callers need the permission to get
+             ``diagnoses.quarterdeck.dev``, and its timeline needs ``timelines.quarterdeck.dev``.
 node         its session and view, the reads of the resource API that an agent needs, and writes of its events
 kubelet      reads and writes of the resource API, which the node authorizer limits (``access.node_authorizer``)
 member       the member list (a new member reads it before it has links), calls between processes, and health
@@ -63,11 +63,13 @@ _NOT_USER: Final = (
     "/quarterdeck.v1.Operator/Snapshot",  # a snapshot contains password hashes, the token key and all objects
 )
 _STATUS: Final = "/quarterdeck.v1.Operator/Status"
+_TIMELINE: Final = "/quarterdeck.internal.v1.Timelines/Read"
 #: The fields of a replica's status with which clients find a replica that serves. They name no object and no user.
 _PUBLIC_STATUS: Final = FieldMask(
     paths=(
         "name", "member_id", "cluster_id", "role", "leader", "term", "commit_index", "applied_index", "revision",
-        "members", "store_members", "ready", "version", "wall_ms", "manager", "non_voting",
+        "members", "store_members", "ready", "version", "wall_ms", "manager", "non_voting", "data_at_risk",
+        "last_failover",
     )
 )  # fmt: skip
 
@@ -131,12 +133,14 @@ class AuthorizationInterceptor(WrappingInterceptor):
         may_use_etcd: decides whether a user may use the etcd API. If the second argument is true, the decision must not
             wait for a quorum. None allows all users.
         may_everything: decides, without a quorum, whether a user's roles allow everything. None: no user's do.
+        may_get: decides in the same way whether a user may get ``diagnoses`` or ``timelines``.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.may_use_etcd: Callable[[Identity, bool], Awaitable[bool]] | None = None
         self.may_everything: Callable[[Identity], Awaitable[bool]] | None = None
+        self.may_get: Callable[[Identity, str], Awaitable[bool]] | None = None
 
     def around(self, method: str, handler: grpc.RpcMethodHandler[Any, Any], inner: Any) -> Any:
         """Wrap the handler with the permission check."""
@@ -144,7 +148,8 @@ class AuthorizationInterceptor(WrappingInterceptor):
         authorize_call = self._authorize_etcd if is_of_etcd else _authorize
 
         async def unary(request: Any, context: Any) -> Any:
-            await authorize_call(context, method, getattr(request, "serializable", method in _LOCAL))
+            if method != _TIMELINE or not await self._allows(caller_of(context), "timelines"):
+                await authorize_call(context, method, getattr(request, "serializable", method in _LOCAL))
             answer = await inner(request, context)
             return await self._visible_status(answer, caller_of(context)) if method == _STATUS else answer
 
@@ -161,9 +166,18 @@ class AuthorizationInterceptor(WrappingInterceptor):
         """Return the part of a replica's status that the caller may read. Findings name objects of all namespaces."""
         if caller and (caller.is_admin or (self.may_everything is not None and await self.may_everything(caller))):
             return status
-        public = type(status)()
-        _PUBLIC_STATUS.MergeMessage(status, public)
-        return public
+        visible = type(status)()
+        if await self._allows(caller, "diagnoses"):
+            visible.CopyFrom(status)
+            visible.ClearField("join_flags")
+        else:
+            _PUBLIC_STATUS.MergeMessage(status, visible)
+        return visible
+
+    async def _allows(self, caller: Identity | None, resource: str) -> bool:
+        if caller is None or caller.kind is not IdentityKind.USER or self.may_get is None:
+            return False
+        return caller.is_admin or await self.may_get(caller, resource)
 
     async def _authorize_etcd(self, context: Any, method: str, local: bool) -> None:
         caller = caller_of(context)

@@ -70,10 +70,10 @@ class Prometheus:
 
 
 @contextmanager
-def running_prometheus(config: Path) -> Iterator[Prometheus]:
+def running_prometheus(config: Path, program: str = "prometheus") -> Iterator[Prometheus]:
     """Run Prometheus with its data and its log beside the configuration."""
     address = f"127.0.0.1:{free_port()}"
-    argv = ["prometheus", f"--config.file={config}", f"--web.listen-address={address}", "--storage.tsdb.path=data"]
+    argv = [program, f"--config.file={config}", f"--web.listen-address={address}", "--storage.tsdb.path=data"]
     log = config.with_name("prometheus.log")
     with log.open("a") as output, subprocess.Popen(argv, cwd=config.parent, stderr=output) as process:
         try:
@@ -82,6 +82,18 @@ def running_prometheus(config: Path) -> Iterator[Prometheus]:
             yield Prometheus(address)
         finally:
             process.terminate()
+
+
+def printed_configuration(qd: Qd, *options: str) -> Path:
+    path = qd.folder / "prometheus.yml"
+    path.write_text(qd.ok(*options, "prometheus").stdout)
+    return path
+
+
+def dashboard_queries() -> list[str]:
+    panels = json.loads((REPOSITORY / "deploy/dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
+    return [query.replace("$cluster", "local").replace("$__rate_interval", "1m") for query in queries]
 
 
 def start_application(qd: Qd) -> None:

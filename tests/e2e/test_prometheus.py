@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -12,8 +11,16 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from tests.e2e.machines import machines_on
-from tests.e2e.prometheus import Prometheus, get, ingress_address, running_prometheus, start_application
-from tests.e2e.support import PATIENCE_S, QD, REPOSITORY, Qd, wait_until
+from tests.e2e.prometheus import (
+    Prometheus,
+    dashboard_queries,
+    get,
+    ingress_address,
+    printed_configuration,
+    running_prometheus,
+    start_application,
+)
+from tests.e2e.support import PATIENCE_S, QD, Qd, wait_until
 
 pytestmark = pytest.mark.needs("prometheus", "prometheus")
 
@@ -29,18 +36,6 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
     finally:
         made.clean_up()
     assert made.processes() == []
-
-
-def printed_configuration(qd: Qd, *options: str) -> Path:
-    path = qd.folder / "prometheus.yml"
-    path.write_text(qd.ok(*options, "prometheus").stdout)
-    return path
-
-
-def dashboard_queries() -> list[str]:
-    panels = json.loads((REPOSITORY / "deploy/dashboard.json").read_text())["panels"]
-    queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
-    return [query.replace("$cluster", "local").replace("$__rate_interval", "1m") for query in queries]
 
 
 @pytest.mark.timeout(300)
@@ -63,6 +58,9 @@ def test_every_query_of_the_dashboard_has_data_and_targets_follow_the_cluster(qd
         )
         for job in ("kubelet", "cadvisor", "kubelet-resource"):
             prometheus.wait_for_targets(job, "node-1 up", "node-2 down")
+
+        wait_until(lambda: bool(prometheus.query('ALERTS{kind="Node", name="node-2"}')), PATIENCE_S)
+        assert prometheus.query('ALERTS{cause="link_down"} or ALERTS{alertname="QuarterdeckLinkDown"}') == []
 
         empty = dashboard_queries()
 
@@ -88,6 +86,17 @@ def test_a_prometheus_that_starts_while_the_majority_is_lost_finds_all_targets(q
         prometheus.wait_for_targets("kube-apiserver", "r1 down", "r2 down", "r3 up")
         prometheus.wait_for_targets("kubelet", "node-1 up", "node-2 down")
         wait_until(lambda: bool(prometheus.query('ALERTS{alertname="QuarterdeckNoMajority"}')), PATIENCE_S)
+
+
+@pytest.mark.long
+def test_a_prometheus_that_starts_in_a_total_outage_alerts_until_a_replica_is_back(qd: Qd) -> None:
+    qd.ok("local", "up", "--replicas", "1", "--nodes", "1", "--port-base", str(PORT_BASE))
+    qd.ok("local", "kill", "r1")
+    with running_prometheus(printed_configuration(qd)) as prometheus:
+        wait_until(lambda: bool(prometheus.query('ALERTS{alertname="QuarterdeckNoReplicaFound"}')), PATIENCE_S)
+        assert prometheus.targets("kube-apiserver") == []
+        qd.ok("local", "start", "r1")
+        wait_until(lambda: not prometheus.query('ALERTS{severity="critical"}'), PATIENCE_S)
 
 
 @pytest.mark.long

@@ -23,7 +23,7 @@ from controlplane.raft import core, spacing
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
-from controlplane.server import manager_process
+from controlplane.server import diagnosis_metrics, manager_process
 from controlplane.store import txn
 from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares
@@ -201,6 +201,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "credentials that a node remembers for a private image": permissions._FINGERPRINTS_MAX,
         "the memory of a volume with Secrets, for its old and new files": _size(secret_memory._BYTES_MAX),
     },
+    "Monitoring": {"objects that alerts name for one cause": diagnosis_metrics.NAMED_MAX},
     "Console": {
         "open pages": console._PAGES_MAX,
         "nodes on a page": console_lists._NODES_MAX,

@@ -63,6 +63,7 @@ def _ask(server: Server, pki: Pki, ours: Server, node_uid: str, every: int) -> I
     ours.close()  # the connection may have been idle for too long
     resources = probes.served(ours)
     roles = [one["metadata"]["name"] for one in ours.send("GET", f"{callers.RBAC}/clusterroles").body["items"]]
+    roles = [name for name in roles if not name.startswith("quarterdeck:")]  # Kubernetes lacks our own roles
     common = [*probes.of_urls(resources), *probes.of_resources(resources, ("team", "kube-system"), ("absent",))]
     of_nodes = [
         *probes.of_urls(resources),

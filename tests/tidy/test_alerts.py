@@ -52,6 +52,7 @@ def test_every_cause_of_the_diagnosis_has_an_alert() -> None:
         "replica_slow": "LoopSlow", "requests_refused": "RequestsRefused", "inbox_drops": "InboxDrops",
         "archive_behind": "ArchiveBehind", "nodes_silent": "NodesSilent",
         "certificate_expires": "CertificateExpires", "certificate_refused": "CertificateNotTaken",
+        "link_down": "LinkDown",
     }  # fmt: skip
     rules = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}
     excepted = "|".join(re.findall(r'cause!~"([^"]*)"', rules["QuarterdeckProblem"]["expr"])).split("|")

@@ -1,7 +1,8 @@
 """The roles and bindings that every cluster has, with the names and rules of Kubernetes.
 
 See https://kubernetes.io/docs/reference/access-authn-authz/rbac/#default-roles-and-role-bindings. The roles of
-Kubernetes' own controllers are missing, because the controllers are not API users here.
+Kubernetes' own controllers are missing, because the controllers are not API users here. Only the role for people on
+call is not one of Kubernetes.
 """
 
 from __future__ import annotations
@@ -12,9 +13,14 @@ from typing import Any, Final
 from controlplane.api.registry import BUILT_IN
 from controlplane.api.rules.rbac import GROUP
 from controlplane.base.identity import ADMINS
+from controlplane.kube import backups
 from controlplane.kube.users import AUTHENTICATED
 
-__all__ = ["DEFAULTS"]
+__all__ = ["DEFAULTS", "ON_CALL", "OWN_GROUP"]
+
+ON_CALL: Final = "quarterdeck:on-call"
+#: The API group of permissions for which there are no objects. See ``transport.authorization``.
+OWN_GROUP: Final = "quarterdeck.dev"
 
 _UNAUTHENTICATED: Final = "system:unauthenticated"
 
@@ -77,6 +83,14 @@ _EDIT: Final = (
 
 _ADMIN: Final = (*_kinds("admin"), _rule(("create",), "authorization.k8s.io", "localsubjectaccessreviews"))
 
+_ON_CALL: Final = (
+    *(_rule(_READ, kind.group, kind.resource) for kind in BUILT_IN if kind.resource != "secrets"),
+    _rule(_READ, "", "pods/log"),
+    _rule(_READ, "metrics.k8s.io", "nodes", "pods"),
+    _rule(_READ, backups.GROUP, "objectbackups", "volumebackups"),
+    _rule(("get",), OWN_GROUP, "diagnoses", "timelines"),
+)
+
 _ISSUER_URLS: Final = ("/.well-known/openid-configuration", "/openid/v1/jwks")
 
 #: Extension API servers bind this Role to learn how to authenticate their callers.
@@ -102,6 +116,7 @@ DEFAULTS: Final = (
     _role("admin", *_ADMIN, *_EDIT, *_VIEW, sum_of="admin"),
     _role("edit", *_EDIT, *_VIEW, sum_of="edit", part_of="admin"),
     _role("view", *_VIEW, sum_of="view", part_of="edit"),
+    _role(ON_CALL, *_ON_CALL),
     _role("system:aggregate-to-admin", *_ADMIN, part_of="admin"),
     _role("system:aggregate-to-edit", *_EDIT, part_of="edit"),
     _role("system:aggregate-to-view", *_VIEW, part_of="view"),

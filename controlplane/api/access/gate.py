@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from controlplane.api.access import bootstrap_tokens, impersonation
 from controlplane.api.access.authorizers import AccessQuery, Authorizers
+from controlplane.api.access.default_roles import OWN_GROUP
 from controlplane.api.access.node_authorizer import NodeAuthorizer, node_of
 from controlplane.api.access.node_restriction import why_restricted
 from controlplane.api.access.permissions import AGE_S_MAX, Permissions
@@ -218,6 +219,11 @@ class Access:
             await self._permissions.ensure_recent(local=True)
         user = self._certified(identity).user
         return self._permissions.policy.may_everything(user) or self._permissions.always_allow
+
+    async def may_get(self, identity: Identity, resource: str) -> bool:
+        """Return whether a user's roles allow ``get`` for a resource of ``OWN_GROUP``. This needs no quorum."""
+        await self._permissions.ensure_recent(local=True)
+        return bool(self._permissions.why(self._certified(identity).user, Attributes("get", OWN_GROUP, resource)))
 
     async def caller(self, request: Request) -> AuthenticatedCaller:
         """Return the caller of a request, after impersonation.

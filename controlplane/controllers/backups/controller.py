@@ -39,6 +39,8 @@ from controlplane.kube.backups import (
     BackupStatus,
     claim_of,
     handle_of,
+    is_overdue,
+    moment_text,
     node_of,
     order_of,
 )
@@ -285,13 +287,18 @@ class BackupController(Controller):
             notes[f"cluster {other}"] = f"keeps backups in this location; if it is gone, run `qd backup adopt {other}`"
         backups = [(volume, catalog.current(volume)) for group in protected for volume in group]
         made = [backup for _, backup in backups if backup is not None]
-        since = (
-            max(backup.time_ms if backup else 0, 1000 * one.metadata.creationTimestamp.seconds)
+        since = [
+            (claim_of(one), max(backup.time_ms if backup else 0, 1000 * one.metadata.creationTimestamp.seconds))
             for one, backup in backups
-        )
+        ]
+        overdue = {
+            claim: f"has had no backup since {moment_text(since_ms)}"
+            for claim, since_ms in since
+            if is_overdue(max(since_ms, term.settings.since_ms), term.settings.every_s, self.env.clock.wall_ms())
+        }
         return BackupReport(
             point_ms=min((one.time_ms for one in made), default=0),
-            waiting_since_ms=min(since, default=0),
+            waiting_since_ms=min((since_ms for _, since_ms in since), default=0),
             pause_ms=max((one.pause_ms for one in made), default=0),
             request=parts.saves.answered,
             settled_ms=parts.replaced.settled_ms(),
@@ -300,6 +307,7 @@ class BackupController(Controller):
             notes=_limited(notes),
             losses=_limited(report.losses),
             warnings=_limited(report.warnings),
+            overdue=_limited(overdue),
         )
 
 

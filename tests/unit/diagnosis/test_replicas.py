@@ -52,10 +52,11 @@ def test_on_an_etcd_cluster_a_silent_member_of_etcd_is_named() -> None:
         assert (found.cause, "e2:1" in found.what, found.critical) == ("etcd_member_down", True, critical)
 
 
-def test_a_replica_finds_a_cut_link_and_a_missing_leader_in_its_own_status() -> None:
+def test_a_replica_alone_reports_a_missing_leader_but_blames_no_link() -> None:
+    """Regression: a dead replica raised an alert about the network."""
     assert of_one_replica(up("r1", leader="r2").status) == []
     found = of_one_replica(up("r1", unreached={"r2": "refused"}).status)
-    assert [one.cause for one in found] == ["no_leader", "link_down"]
+    assert [one.cause for one in found] == ["no_leader"]
 
 
 def test_a_replica_that_was_founded_with_another_token_is_named() -> None:

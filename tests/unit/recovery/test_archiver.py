@@ -4,6 +4,7 @@ archive reports a gap."""
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -11,7 +12,7 @@ from random import Random
 from typing import Any, BinaryIO
 
 import pytest
-from prometheus_client import REGISTRY, Counter
+from prometheus_client import Counter
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import NotCoveredError, StorageError
@@ -405,16 +406,29 @@ async def test_killed_at_any_step_it_leaves_only_what_was(tmp_path: Path) -> Non
     assert step > 20
 
 
-async def test_a_replica_that_does_not_archive_tells_no_lag(rig: Rig) -> None:
+async def test_a_replica_that_does_not_archive_knows_no_bound_for_the_lag(rig: Rig) -> None:
     """Regression: followers, and a leader without an archive, reported a lag of 0, as if no data could be lost."""
-
-    def told() -> float | None:
-        return REGISTRY.get_sample_value("quarterdeck_archive_lag_seconds")
-
     rig.log.leads = False
     async with rig.running():
-        assert str(told()) == "nan"
+        assert rig.archiver.lag_s() == math.inf
         rig.log.leads = True
         await rig.passes(2)
-        assert told() == 0
-    assert str(told()) == "nan"
+        assert rig.archiver.lag_s() == 0
+    assert rig.archiver.lag_s() == math.inf
+
+
+async def test_a_new_leader_does_not_count_the_lag_of_a_failing_archive_from_zero(rig: Rig) -> None:
+    rig.objects.refuse = True
+    rig.life.put(b"a")
+    await rig.passes(100, step_s=10)
+    async with rig.running():
+        assert rig.archiver.lag_s() >= 100
+
+
+async def test_the_lag_counts_applied_writes_that_the_slow_disk_of_the_leader_lacks(rig: Rig) -> None:
+    async with rig.running():
+        rig.life.now_ms = rig.clock.wall_ms()
+        rig.life.put(b"a")
+        rig.log.undurable = 1
+        await rig.passes(5)
+        assert rig.archiver.lag_s() == pytest.approx(5, abs=0.1)

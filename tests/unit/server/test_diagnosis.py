@@ -40,7 +40,8 @@ async def test_published_findings_and_the_leaders_findings_about_objects_reach_t
 
     async def problems_after(seconds: float) -> dict[str, float]:
         await clock.run_for(seconds)
-        return {one.labels["cause"]: one.value for metric in registry.collect() for one in metric.samples}
+        (metric,) = (one for one in registry.collect() if one.name == "quarterdeck_problems")
+        return {one.labels["cause"]: one.value for one in metric.samples}
 
     diagnosis = ReplicaDiagnosis(
         SimpleNamespace(kv=store.kv, status=status, group=SimpleNamespace(status=lambda: role)),

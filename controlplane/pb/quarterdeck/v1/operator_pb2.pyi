@@ -113,6 +113,8 @@ class StatusResponse(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     CALLERS_FIELD_NUMBER: _builtins.int
     NON_VOTING_FIELD_NUMBER: _builtins.int
+    DATA_AT_RISK_FIELD_NUMBER: _builtins.int
+    LAST_FAILOVER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     member_id: _builtins.int
     cluster_id: _builtins.int
@@ -143,7 +145,7 @@ class StatusResponse(_message.Message):
     archives: _builtins.bool
     """Whether this replica archives the log while it leads."""
     archive_lag_seconds: _builtins.float
-    """The age of the oldest write that is not archived. Set only while this replica archives."""
+    """The same as data_at_risk.objects_seconds. Set only while this replica leads, and knows that value."""
     compiled: _builtins.bool
     """Whether this replica runs the compiled modules."""
     manager: _builtins.str
@@ -174,6 +176,14 @@ class StatusResponse(_message.Message):
     @_builtins.property
     def callers(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallerLoad]:
         """The callers with the most refused requests, then those with the highest load."""
+
+    @_builtins.property
+    def data_at_risk(self) -> Global___DataAtRisk:
+        """What a disaster would lose now. The leader's value is current, and those of the others are higher."""
+
+    @_builtins.property
+    def last_failover(self) -> Global___Failover:
+        """The pause before this leader's term. Not set on other replicas, with an external etcd, or if it is unknown."""
 
     def __init__(
         self,
@@ -209,16 +219,76 @@ class StatusResponse(_message.Message):
         findings: _abc.Iterable[Global___Finding] | None = ...,
         callers: _abc.Iterable[Global___CallerLoad] | None = ...,
         non_voting: _builtins.bool = ...,
+        data_at_risk: Global___DataAtRisk | None = ...,
+        last_failover: Global___Failover | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "archive_lag_seconds", b"archive_lag_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "archive_lag_seconds", b"archive_lag_seconds", "data_at_risk", b"data_at_risk", "last_failover", b"last_failover"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "applied_index", b"applied_index", "archive_lag_seconds", b"archive_lag_seconds", "archives", b"archives", "callers", b"callers", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "compact_revision", b"compact_revision", "compiled", b"compiled", "findings", b"findings", "join_flags", b"join_flags", "keys", b"keys", "leader", b"leader", "manager", b"manager", "manager_pid", b"manager_pid", "member_id", b"member_id", "members", b"members", "name", b"name", "non_voting", b"non_voting", "pid", b"pid", "problems", b"problems", "ready", b"ready", "revision", b"revision", "role", b"role", "size_bytes", b"size_bytes", "state_hash", b"state_hash", "store_members", b"store_members", "term", b"term", "torn_bytes", b"torn_bytes", "uptime_seconds", b"uptime_seconds", "version", b"version", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "applied_index", b"applied_index", "archive_lag_seconds", b"archive_lag_seconds", "archives", b"archives", "callers", b"callers", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "compact_revision", b"compact_revision", "compiled", b"compiled", "data_at_risk", b"data_at_risk", "findings", b"findings", "join_flags", b"join_flags", "keys", b"keys", "last_failover", b"last_failover", "leader", b"leader", "manager", b"manager", "manager_pid", b"manager_pid", "member_id", b"member_id", "members", b"members", "name", b"name", "non_voting", b"non_voting", "pid", b"pid", "problems", b"problems", "ready", b"ready", "revision", b"revision", "role", b"role", "size_bytes", b"size_bytes", "state_hash", b"state_hash", "store_members", b"store_members", "term", b"term", "torn_bytes", b"torn_bytes", "uptime_seconds", b"uptime_seconds", "version", b"version", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__archive_lag_seconds: _TypeAlias = _typing.Literal["archive_lag_seconds"]  # noqa: Y015
     _WhichOneofArgType__archive_lag_seconds: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__archive_lag_seconds) -> _WhichOneofReturnType__archive_lag_seconds | None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class Failover(_message.Message):
+    """A time for which the cluster took no writes, because its leader changed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAUSE_SECONDS_FIELD_NUMBER: _builtins.int
+    ENDED_MS_FIELD_NUMBER: _builtins.int
+    pause_seconds: _builtins.float
+    """The time from the last sign of a working leader until the next leader had applied its first entry."""
+    ended_ms: _builtins.int
+    """The end of the pause, as Unix time in milliseconds."""
+    def __init__(
+        self,
+        *,
+        pause_seconds: _builtins.float = ...,
+        ended_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_ms", b"ended_ms", "pause_seconds", b"pause_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Failover: _TypeAlias = Failover  # noqa: Y015
+
+@_typing.final
+class DataAtRisk(_message.Message):
+    """Upper bounds for the age of the oldest write that the safest copy of the cluster lacks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SURVIVES_FIELD_NUMBER: _builtins.int
+    OBJECTS_SECONDS_FIELD_NUMBER: _builtins.int
+    VOLUMES_SECONDS_FIELD_NUMBER: _builtins.int
+    survives: _builtins.str
+    """The loss that the copy survives: machines, data_directories or nothing."""
+    objects_seconds: _builtins.float
+    """The bound for objects and other keys. Infinite: there is no copy, or its end is unknown."""
+    volumes_seconds: _builtins.float
+    """The bound for the files of volumes. Not set if no volume is backed up."""
+    def __init__(
+        self,
+        *,
+        survives: _builtins.str = ...,
+        objects_seconds: _builtins.float = ...,
+        volumes_seconds: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds", "volumes_seconds", b"volumes_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds", "objects_seconds", b"objects_seconds", "survives", b"survives", "volumes_seconds", b"volumes_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__volumes_seconds: _TypeAlias = _typing.Literal["volumes_seconds"]  # noqa: Y015
+    _WhichOneofArgType__volumes_seconds: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__volumes_seconds) -> _WhichOneofReturnType__volumes_seconds | None: ...
+
+Global___DataAtRisk: _TypeAlias = DataAtRisk  # noqa: Y015
 
 @_typing.final
 class Finding(_message.Message):
@@ -234,6 +304,9 @@ class Finding(_message.Message):
     SINCE_MS_FIELD_NUMBER: _builtins.int
     CRITICAL_FIELD_NUMBER: _builtins.int
     BLOCKS_UPGRADE_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     cause: _builtins.str
     """The kind of problem, as in the metric quarterdeck_problems."""
     what: _builtins.str
@@ -250,6 +323,12 @@ class Finding(_message.Message):
     """Whether clients are not served, or data is at risk."""
     blocks_upgrade: _builtins.bool
     """Whether it is unsafe to restart a replica while the problem lasts."""
+    kind: _builtins.str
+    """The kind of the object that has the problem, such as Node or Replica. Empty: the whole cluster has it."""
+    namespace: _builtins.str
+    """The namespace of that object, if it has one."""
+    name: _builtins.str
+    """The name of that object."""
     def __init__(
         self,
         *,
@@ -261,10 +340,13 @@ class Finding(_message.Message):
         since_ms: _builtins.int = ...,
         critical: _builtins.bool = ...,
         blocks_upgrade: _builtins.bool = ...,
+        kind: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "blocks_upgrade", b"blocks_upgrade", "cause", b"cause", "critical", b"critical", "remedy", b"remedy", "since_ms", b"since_ms", "status", b"status", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "blocks_upgrade", b"blocks_upgrade", "cause", b"cause", "critical", b"critical", "kind", b"kind", "name", b"name", "namespace", b"namespace", "remedy", b"remedy", "since_ms", b"since_ms", "status", b"status", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
