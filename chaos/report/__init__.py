@@ -1,6 +1,7 @@
 """Writes the report of a run as text, JSON, JUnit XML and one self-contained HTML page.
 
 Start with ``write``. ``text`` has the text and the JSON, and ``page`` the HTML, with ``plots``, ``chart`` and ``logs``.
+``figures`` has the numbers that several of them show, and ``leaders`` says who led when.
 ``autoscaling`` has the charts of load, latency, pods and nodes.
 ``story`` has the screen of the demo.
 For a run of ``qd chaos app``, ``app`` has the text and the JSON, and ``app_page`` the top of the page.

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from chaos.report.figures import decimal
 from controlplane.base.markup import element
 
 __all__ = ["AxisScale", "Chart", "Point"]
@@ -80,7 +81,7 @@ class Chart:
         rows: Sequence[tuple[float, str]] | None = None,
     ) -> None:
         self._title, self._whole_s, self._y, self._height_rem, self._name = title, whole_s, y, height_rem, name
-        levels = rows if rows is not None else [(at, f"{at:g}") for at in y.ticks(5)]
+        levels = rows if rows is not None else [(at, decimal(at, 6).replace(",", "")) for at in y.ticks(5)]
         # The label is also the tooltip, because a long name is cut off.
         self._levels = [
             element("span", label, title=label, style=f"--level:{y.part(value):.4f}") for value, label in levels

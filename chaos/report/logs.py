@@ -17,6 +17,7 @@ from chaos.history import Header
 from chaos.judge.availability import Window
 from chaos.judge.findings import Verdict
 from chaos.report.plots import FaultSpan, whole_s
+from controlplane.console.log_text import plain_log
 
 __all__ = ["LogExcerpt", "LogLines", "logged"]
 
@@ -76,6 +77,7 @@ def logged(
     """
     if not logs:
         return None
+    logs = {name: plain_log(text) for name, text in logs.items()}
     began = _began(header, window)
     if began is None:
         note = (

@@ -26,8 +26,16 @@ from chaos.judge.targets import measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report import plots
 from chaos.report.app_page import app_parts
+from chaos.report.figures import (
+    checks_by_verdict,
+    decimal,
+    failed_requests,
+    percent,
+    worst_availability,
+    writes_acknowledged,
+)
 from chaos.report.logs import LogExcerpt, logged
-from chaos.report.text import failed_calls, lost_writes, name_of, pods_restarted, repeats
+from chaos.report.text import LOST_RULE, failed_calls, lost_writes, name_of, pods_restarted, repeats
 from controlplane.base.markup import document, element
 
 __all__ = ["numbers", "page"]
@@ -69,16 +77,16 @@ def page(
         title = "the application under faults"
         top = [*app_parts(explain(report, history), proof)]
     else:
-        top = [_paragraph(descriptions.get(names[0], "") if len(names) == 1 else ""), _answer(report), *_wrong(report)]
+        top = [_expected(descriptions.get(names[0], "") if len(names) == 1 else ""), _answer(report), *_wrong(report)]
     parts: list[Element | None] = [
         element("h1", title),
         *top,
         *_acts(history, report, window, descriptions if len(names) > 1 else {}),
-        *_over_time(history, window, logged(history.header, window, faults, verdicts, logs or {})),
+        *_over_time(history, report, window, logged(history.header, window, faults, verdicts, logs or {})),
         element("h2", "Checks of the recorded history"),
         _paragraph(
-            "The guarantees of the store, and the number of reads, writes and events of this run on which each was "
-            "checked. n/a: no such case occurred.",
+            "The guarantees of the store, and the number of reads, writes and events on which each was checked, also "
+            "outside the trials. n/a: no such case occurred.",
             class_="quiet",
         ),
         _findings([("", finding) for finding in report.findings]),
@@ -117,16 +125,11 @@ _MEANS: Final = {
 
 def _answer(report: Report) -> Element:
     """Return the most important results in large type."""
-    named = [*report.findings, *(finding for trial in report.trials for finding in trial.findings)]
-    # A rule without data has neither passed nor failed.
-    findings = [finding for finding in named if finding.checked or finding.verdict is not Verdict.PASS]
-    broken = sum(finding.verdict is Verdict.FAIL for finding in findings)
+    checks = checks_by_verdict(report)
     state, means = _MEANS[report.verdict]
-    lost, _, checked = lost_writes(report.findings).partition(" of ")
-    of = f"Of {int(checked):,} that the cluster had acknowledged." if checked else "This could not be checked."
     tiles = [
-        ("Verdict", report.verdict.value, means.format(broken=broken, checks=len(findings)), state),
-        ("Writes lost", lost, of, {"0": "good", "?": "unsure"}.get(lost, "bad")),
+        ("Verdict", report.verdict.value, means.format(broken=checks[Verdict.FAIL], checks=checks.total()), state),
+        _lost_tile(report),
     ]
     worst = max(report.trials, key=lambda trial: trial.served.longest_write_gap_s, default=None)
     if worst is not None and worst.served.writes_acknowledged:
@@ -136,13 +139,12 @@ def _answer(report: Report) -> Element:
         why = f"The longest time without an acknowledged write{allowed}.{_where(worst, report)}"
         tiles.append(("Longest pause", _seconds(gap_s), why, "bad" if over else ""))
     led = [(float(trial.observed["leader_s"]), trial) for trial in report.trials if trial.observed.get("leader_s")]
-    asked = sum(trial.served.http_requests for trial in report.trials)
+    failed, asked = failed_requests(report.trials)
     scaled = next((trial.observed["autoscaling"] for trial in report.trials if "autoscaling" in trial.observed), None)
     if led:
         took_s, trial = max(led, key=lambda one: one[0])
         tiles.append(("New leader after", _seconds(took_s), f"Another replica took over.{_where(trial, report)}", ""))
-    elif asked:
-        failed = sum(trial.served.http_requests_failed for trial in report.trials)
+    elif asked and not scaled:
         tiles.append(("Requests failed", str(failed), f"Of {asked:,} to the application.", ""))
     tiles += _scaling_tiles(scaled) if scaled else []
     parts = [
@@ -153,6 +155,15 @@ def _answer(report: Report) -> Element:
         for what, figure, why, state in tiles
     ]  # fmt: skip
     return element("dl", *parts, class_="tiles")
+
+
+def _lost_tile(report: Report) -> tuple[str, str, str, str]:
+    lost, is_known, _ = lost_writes(report.findings).partition(" of ")
+    if not is_known:
+        return "Writes lost", lost, "This could not be checked.", "unsure"
+    why = f"{writes_acknowledged(report.trials):,} were acknowledged during the trial{'s' * (len(report.trials) > 1)}."
+    dropped = "".join(f" {one.note}, and are gone." for one in report.findings if one.rule == LOST_RULE and one.note)
+    return "Writes lost", lost, why + dropped, "good" if lost == "0" else "bad"
 
 
 def _scaling_tiles(figures: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
@@ -254,7 +265,7 @@ def _acts(history: History, report: Report, window: Window, descriptions: Mappin
             )
         name = f" {trial.title or trial.experiment}{f' #{trial.n}' if trial.n > 1 else ''}"
         story = [
-            _paragraph(descriptions.get(trial.experiment, "") if trial.n == 1 else ""),
+            _expected(descriptions.get(trial.experiment, "") if trial.n == 1 else ""),
             element("ol", *shown, class_="steps"),
         ]
         if len(report.trials) > _TRIALS_OPEN:
@@ -299,7 +310,7 @@ def _steps(marks: Iterable[Mark], window: Window) -> dict[tuple[str, int], list[
 # -- charts and logs ---------------------------------------------------------------------------------------------------
 
 
-def _over_time(history: History, window: Window, found: LogExcerpt | None) -> list[Element | None]:
+def _over_time(history: History, report: Report, window: Window, found: LogExcerpt | None) -> list[Element | None]:
     """Return the charts, their controls for the script, and the logs."""
     whole = plots.whole_s(window)
     slider = element("input", type="range", id="moment", min=0, max=f"{whole:.3f}", step=f"{whole / 500:.3f}", value=0)
@@ -320,7 +331,7 @@ def _over_time(history: History, window: Window, found: LogExcerpt | None) -> li
         element("h2", "Moment by moment"),
         _paragraph(about, class_="quiet"),
         bar,
-        element("div", *plots.charts(history, window), id="charts", style=axis),
+        element("div", *plots.charts(history, report.trials, window), id="charts", style=axis),
         *_logs(found),
     ]
 
@@ -354,6 +365,11 @@ def _pill(word: str) -> Element:
 
 def _paragraph(text: str, **attributes: object) -> Element | None:
     return element("p", text, **attributes) if text else None
+
+
+def _expected(description: str) -> Element | None:
+    """Return the description of an experiment. It is written like a result, so it needs a label."""
+    return element("p", element("b", "Planned and expected: "), description, class_="quiet") if description else None
 
 
 def _table(
@@ -535,7 +551,7 @@ def numbers(trial: TrialReport) -> list[TrialNumber]:
         ("time until everything was as before", seen.get("converged_s"), budgets.converged_s, "s"),
         ("steady state again", seen.get("recovered_s"), None, "s"),
         ("answered of all that was asked, %", _answered(trial), None, ""),
-        ("answered in the worst second, %", _worst_second(trial), None, ""),
+        ("answered in the worst second, %", worst_availability(trial.seconds), None, ""),
         ("writes acknowledged", served.writes_acknowledged, None, ""),
         ("reads answered", served.reads_answered, None, ""),
         ("operations failed", served.operations_failed, budgets.operations_failed, ""),
@@ -577,16 +593,10 @@ def _answered(trial: TrialReport) -> float | None:
     """Return the availability of the key-value API during the trial, in percent."""
     ok = trial.served.writes_acknowledged + trial.served.reads_answered
     asked = ok + trial.served.operations_failed + trial.served.operations_unknown
-    return round(100 * ok / asked, 2) if asked else None
-
-
-def _worst_second(trial: TrialReport) -> float | None:
-    """Return the lowest availability of any second with operations, in percent."""
-    known = [second.availability for second in trial.seconds if second.availability is not None]
-    return round(100 * min(known), 2) if known else None
+    return percent(ok / asked) if asked else None
 
 
 def _text(value: float | None, unit: str) -> str:
     if value is None:
         return "-"
-    return f"{float(value):.3f} s" if unit else f"{value:,g}"
+    return f"{float(value):.3f} s" if unit else decimal(value)

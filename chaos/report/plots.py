@@ -10,17 +10,19 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from chaos.causes import is_app_run
-from chaos.history import KEYED, History, Mark, Op
-from chaos.judge.availability import AvailabilitySecond, Window, per_second
+from chaos.history import KEYED, History, Op
+from chaos.judge.availability import AvailabilitySecond, Timeline, Window, per_second
 from chaos.judge.plain import PLAIN, PlainResults
+from chaos.judge.verdict import TrialReport
 from chaos.report.autoscaling import demand_charts
 from chaos.report.chart import AxisScale, Chart, Point
+from chaos.report.figures import decimal, worst_availability
+from chaos.report.leaders import Leadership, answering, leaderships
 
 __all__ = ["FaultSpan", "charts", "fault_spans", "whole_s"]
 
 _LEADER, _FOLLOWER, _FAULT = "var(--accent)", "var(--calm)", "var(--bad)"
 _WRITE, _READ, _REQUEST = "var(--accent)", "var(--good)", "var(--other)"
-_NO_ROLE: Final = frozenset({"silent", "", "unknown"})
 _POINTS_MAX: Final = 1_200
 _BARS_MAX: Final = 240
 _LABEL_CHARS_MAX: Final = 48
@@ -30,6 +32,8 @@ _ROWS_MAX: Final = 12
 #: Maximum number of faults that are named for one moment.
 _SAID_MAX: Final = 4
 _ROW_REM: Final = 1.5
+#: The few writes of a shorter step say nothing about the rate.
+_RATE_S_MIN: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,16 @@ class FaultSpan:
     n: int = 1
     #: The fault only sets the scene.
     prepares: bool = False
+    victims: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Step:
+    """The seconds that one bar of a chart shows."""
+
+    begin_s: float
+    end_s: float
+    seconds: Sequence[AvailabilitySecond]
 
 
 def fault_spans(history: History, begin_ns: int) -> list[FaultSpan]:
@@ -74,7 +88,7 @@ def fault_spans(history: History, begin_ns: int) -> list[FaultSpan]:
         name = str(mark.detail.get("fault", mark.act))
         said = _label(f"{name} {', '.join(map(str, victims))}".strip())
         begin_s, end_s = (mark.at_ns - begin_ns) / 1e9, (end_ns - begin_ns) / 1e9
-        spans.append(FaultSpan(said, begin_s, end_s, mark.act, mark.n, bool(mark.detail.get("prepares"))))
+        spans.append(FaultSpan(said, begin_s, end_s, mark.act, mark.n, bool(mark.detail.get("prepares")), victims))
     return spans
 
 
@@ -83,29 +97,30 @@ def whole_s(window: Window) -> float:
     return max(1.0, window.seconds)
 
 
-def charts(history: History, window: Window) -> list[Element]:
+def charts(history: History, trials: Sequence[TrialReport], window: Window) -> list[Element]:
     """Return all charts, from top to bottom."""
     spans = fault_spans(history, window.begin_ns)
     broken = [(span.begin_s, span.end_s) for span in spans if not span.prepares]
-    step_s = int(window.seconds) // _BARS_MAX + 1
-    seconds = per_second(history.ops, window, step_s=step_s)
+    steps = _steps(history, trials, window)
     if is_app_run(history):  # no client writes, and the leader says nothing about the application
-        served = (_answered(seconds, step_s, window, broken), _latency(history, window, broken)) if history.ops else ()
+        served = (_answered(steps, window, broken), _latency(history, window, broken)) if history.ops else ()
         return [chart.figure() for chart in (*served, _faults(spans, window))]
     drawn = [
         *demand_charts(history, window, whole_s(window)),
-        _leaders(history, window, broken),
+        _leaders(history, window, spans, broken),
         _faults(spans, window),
-        _writes(seconds, step_s, window, broken),
-        _answered(seconds, step_s, window, broken),
+        _writes(steps, window, broken),
+        _answered(steps, window, broken),
         _latency(history, window, broken),
         _freshness(history, window, broken),
     ]
     return [chart.figure() for chart in drawn if chart is not None]
 
 
-def _leaders(history: History, window: Window, broken: Iterable[tuple[float, float]]) -> Chart | None:
-    """Draw a row for each replica: thick while it led, thin while it followed, and empty while it did not answer."""
+def _leaders(
+    history: History, window: Window, faults: Sequence[FaultSpan], broken: Iterable[tuple[float, float]]
+) -> Chart | None:
+    """Draw a row for each replica: thick while it led, thin while it only answered, and otherwise empty."""
     seen = [mark for mark in history.marks if mark.name == "seen"]
     names = sorted({name for mark in seen for name in mark.detail.get("roles", {})})
     if not names:
@@ -114,39 +129,23 @@ def _leaders(history: History, window: Window, broken: Iterable[tuple[float, flo
     height_rem = _ROW_REM * len(names) + 0.5
     chart = Chart("Who led", whole_s(window), AxisScale(0, len(names)), height_rem=height_rem, name="led", rows=rows)
     chart.shade(broken)
+    led: list[Leadership] = []
     for name, (row, _) in zip(names, rows, strict=True):
-        led, followed = _roles(seen, window, name)
-        chart.bars(followed, row - 0.08, row + 0.08, _FOLLOWER)
-        chart.bars(led, row - 0.32, row + 0.32, _LEADER)
-    said: list[tuple[float, str]] = []
-    for mark in seen:
-        leader = mark.detail.get("leader")
-        text = f"{_label(str(leader))} led, elected in term {mark.detail.get('term')}" if leader else "nobody led"
-        if not said or said[-1][1] != text:
-            said.append((_since(window, mark.at_ns), text))
+        hit = [_period(window, fault) for fault in faults if name in fault.victims]
+        own = leaderships(seen, name, window.end_ns, hit)
+        answered = answering(seen, name, window.end_ns)
+        chart.bars([_span(window, one) for one in answered], row - 0.08, row + 0.08, _FOLLOWER)
+        chart.bars([_span(window, one.period) for one in own], row - 0.32, row + 0.32, _LEADER)
+        led += own
+    said = [(0.0, "no leader was known")]
+    for one in sorted(led, key=lambda one: one.period.begin_ns):
+        begin_s, end_s = _span(window, one.period)
+        said.append((begin_s, f"{_label(one.name)} led, elected in term {one.term}"))
+        if one.period.end_ns < window.end_ns:
+            said.append((end_s, "no leader was known"))
     chart.say(said)
-    chart.legend([("▬", _LEADER, "leads"), ("─", _FOLLOWER, "follows"), (" ", "none", "gap: no answer")])
+    chart.legend([("▬", _LEADER, "leads"), ("─", _FOLLOWER, "answers"), (" ", "none", "gap: no answer")])
     return chart
-
-
-def _roles(
-    seen: Sequence[Mark], window: Window, name: str
-) -> tuple[list[tuple[float, float]], list[tuple[float, float]]]:
-    """Return the periods in which a replica led, and those in which it followed. Each observation is valid until the
-    next one."""
-    led: list[tuple[float, float]] = []
-    followed: list[tuple[float, float]] = []
-    ends = [*(mark.at_ns for mark in seen[1:]), window.end_ns]
-    for mark, end_ns in zip(seen, ends, strict=True):
-        if str(mark.detail.get("roles", {}).get(name, "silent")) in _NO_ROLE:
-            continue
-        stretches = led if name == mark.detail.get("leader") else followed
-        begin_s, end_s = max(0.0, _since(window, mark.at_ns)), _since(window, min(end_ns, window.end_ns))
-        if stretches and stretches[-1][1] >= begin_s - 0.001:
-            stretches[-1] = stretches[-1][0], end_s
-        elif end_s > begin_s:
-            stretches.append((begin_s, end_s))
-    return led, followed
 
 
 def _faults(spans: Sequence[FaultSpan], window: Window) -> Chart:
@@ -197,36 +196,51 @@ def _in_force(spans: Sequence[FaultSpan]) -> list[tuple[float, str]]:
     return said
 
 
-def _writes(
-    seconds: Sequence[AvailabilitySecond], step_s: int, window: Window, broken: Iterable[tuple[float, float]]
-) -> Chart:
+def _steps(history: History, trials: Sequence[TrialReport], window: Window) -> list[_Step]:
+    """Divide the run into steps. A trial keeps the seconds that were judged, so that the charts agree with its table.
+    Only the time outside the trials is counted here."""
+    parts = [(trial.window, trial.seconds) for trial in trials]
+    timeline = Timeline(history.ops)
+    begins_ns = [window.begin_ns, *sorted(trial.window.end_ns for trial in trials)]
+    ends_ns = [*sorted(trial.window.begin_ns for trial in trials), window.end_ns]
+    outside = [period for period in map(Window, begins_ns, ends_ns) if period.seconds > 0]
+    parts += [(period, per_second(timeline.touching(period), period)) for period in outside]
+    size = int(window.seconds) // _BARS_MAX + 1
+    steps = []
+    for period, seconds in parts:
+        begin_s, end_s = _span(window, period)
+        steps += [
+            _Step(begin_s + first, min(begin_s + first + size, end_s), seconds[first : first + size])
+            for first in range(0, len(seconds), size)
+        ]
+    return sorted(steps, key=lambda step: step.begin_s)
+
+
+def _writes(steps: Sequence[_Step], window: Window, broken: Iterable[tuple[float, float]]) -> Chart:
     """Draw the number of acknowledged writes for each second."""
-    whole = whole_s(window)
-    most = max((second.writes_acknowledged / step_s for second in seconds), default=0)
-    chart = Chart("Writes acknowledged, per second", whole, AxisScale(0, 1.05 * most or 1), height_rem=7, name="writes")
+    shapes, said = [], []
+    for step in steps:
+        if (length_s := step.end_s - step.begin_s) >= _RATE_S_MIN:
+            rate = sum(second.writes_acknowledged for second in step.seconds) / length_s
+            shapes.append((step.begin_s + 0.05 * length_s, step.end_s - 0.05 * length_s, 0.0, rate))
+            said.append((step.begin_s, f"{decimal(rate, 1)} per second"))
+    scale = AxisScale(0, 1.05 * max((rate for *_, rate in shapes), default=0) or 1)
+    chart = Chart("Writes acknowledged, per second", whole_s(window), scale, height_rem=7, name="writes")
     chart.shade(broken)
-    shapes = [
-        (second.at_s + 0.05 * step_s, min(second.at_s + 0.95 * step_s, whole), 0.0, second.writes_acknowledged / step_s)
-        for second in seconds
-        if second.writes_acknowledged and second.at_s + 0.05 * step_s < whole
-    ]
     chart.columns(shapes, _WRITE)
-    chart.say([(second.at_s, f"{second.writes_acknowledged / step_s:g} per second") for second in seconds])
+    chart.say(said)
     return chart
 
 
-def _answered(
-    seconds: Sequence[AvailabilitySecond], step_s: int, window: Window, broken: Iterable[tuple[float, float]]
-) -> Chart:
-    """Draw the share of operations that were answered."""
-    chart = Chart(
-        "Answered requests of all clients, %", whole_s(window), AxisScale(0, 105), height_rem=4.5, name="answered"
-    )
+def _answered(steps: Sequence[_Step], window: Window, broken: Iterable[tuple[float, float]]) -> Chart:
+    """Draw the share of operations that were answered. A step of several seconds shows its worst second."""
+    worst = ", in the worst second" * any(len(step.seconds) > 1 for step in steps)
+    title = f"Answered requests of all clients{worst}, %"
+    chart = Chart(title, whole_s(window), AxisScale(0, 105), height_rem=4.5, name="answered")
     chart.shade(broken)
-    known = [(second.at_s, 100 * part) for second in seconds if (part := second.availability) is not None]
-    whole = whole_s(window)
-    chart.line([(min(s, whole), part) for at_s, part in known for s in (at_s, at_s + step_s)], _READ)
-    chart.say([(at_s, f"{part:.4g} %") for at_s, part in known])
+    known = [(step, part) for step in steps if (part := worst_availability(step.seconds)) is not None]
+    chart.line([(at_s, part) for step, part in known for at_s in (step.begin_s, step.end_s)], _READ)
+    chart.say([(step.begin_s, f"{decimal(part)} %") for step, part in known])
     return chart
 
 
@@ -309,7 +323,7 @@ def _slowest(ops: Iterable[Op], window: Window) -> list[tuple[float, str]]:
         counts[2] += op.outcome == "ok" and op.attempts_failed > 0
     said = []
     for at in range(int(whole_s(window) / step_s) + 1):
-        parts = [f"at most {slowest[at]:.3g} ms"] if at in slowest else []
+        parts = [f"at most {decimal(slowest[at], 1)} ms"] if at in slowest else []
         counts = wrong.get(at, [0, 0, 0])
         named = zip(counts, ("failed", "unknown", "answered at the second attempt"), strict=True)
         parts += [f"{count} {what}" for count, what in named if count]
@@ -332,6 +346,14 @@ def _points(ops: Sequence[Op], window: Window) -> list[Point]:
 
 def _since(window: Window, at_ns: int) -> float:
     return (at_ns - window.begin_ns) / 1e9
+
+
+def _span(window: Window, period: Window) -> tuple[float, float]:
+    return _since(window, period.begin_ns), _since(window, period.end_ns)
+
+
+def _period(window: Window, fault: FaultSpan) -> Window:
+    return Window(window.begin_ns + round(fault.begin_s * 1e9), window.begin_ns + round(fault.end_s * 1e9))
 
 
 def _label(text: str) -> str:

@@ -17,6 +17,7 @@ from chaos.judge.checks import Lineage
 from chaos.judge.findings import Finding, Verdict, worst
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report.app import COLUMNS
+from chaos.report.figures import checks_by_verdict, failed_requests
 from chaos.report.text import line, lost_writes, safety_and_speed
 from controlplane.base.text import printable
 
@@ -201,8 +202,9 @@ def _noticed(played: Sequence[_Played], history: History) -> list[str]:
     if not requests:
         return ["No request to the application was recorded."]
     answered = [op for op in requests if op.outcome == "ok"]
-    failed, retried = len(requests) - len(answered), sum(1 for op in answered if op.attempts_failed)
-    said = [f"{f'{failed:,}' if failed else 'None'} of {_count(len(requests), 'request')} failed."]
+    failed, asked = failed_requests(one.trial for one in played)
+    retried = sum(1 for op in answered if op.attempts_failed)
+    said = [f"{f'{failed:,}' if failed else 'None'} of {_count(asked, 'request')} failed."]
     if retried:
         said.append(f"{retried:,} needed a retry.")
     if answered:
@@ -290,6 +292,6 @@ def _checks(report: Report) -> list[str]:
     named: list[tuple[str, Finding]] = [(f"{t.experiment}: ", finding) for t in report.trials for finding in t.findings]
     named += [("", finding) for finding in report.findings]
     wrong = [line(finding, before) for before, finding in named if finding.verdict is not Verdict.PASS]
-    passed = sum(1 for _, finding in named if finding.verdict is Verdict.PASS and finding.checked)
-    count = f"{passed} of {_count(passed + len(wrong), 'check')} passed ({safety_and_speed(report)})."
+    checks = checks_by_verdict(report)
+    count = f"{checks[Verdict.PASS]} of {_count(checks.total(), 'check')} passed ({safety_and_speed(report)})."
     return [*wrong, f"{count} --verbose (make demo VERBOSE=1) lists them."]

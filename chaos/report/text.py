@@ -16,10 +16,12 @@ from chaos.judge.plain import PLAIN
 from chaos.judge.targets import MeasuredTarget, measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report.app import app_as_dict, render_app
+from chaos.report.figures import checks_by_verdict, failed_requests, writes_acknowledged
 from controlplane.cli.tables import table
 
 __all__ = [
     "COLUMNS",
+    "LOST_RULE",
     "as_dict",
     "failed_calls",
     "findings_as_dicts",
@@ -37,6 +39,7 @@ __all__ = [
     "targets_met",
 ]
 
+LOST_RULE: Final = "no acknowledged write lost"
 #: The numbers that are compared over repeated trials: (heading, function that reads the number from a trial).
 _NUMBERS: Final[Sequence[tuple[str, Callable[[TrialReport], float | None]]]] = (
     ("longest write gap s", lambda trial: trial.served.longest_write_gap_s),
@@ -78,8 +81,8 @@ def render_checks(report: Report) -> str:
     parts = [
         table(
             [
-                "TRIAL", "WRITES", "LONGEST GAP", "OPS FAILED", "HTTP REQUESTS", "ATTEMPTS FAILED", "REQUESTS FAILED",
-                "RECOVERY", "PODS RESTARTED", "VERDICT",
+                "TRIAL", "WRITES", "LONGEST GAP", "OPS FAILED", "OPS UNKNOWN", "HTTP REQUESTS", "ATTEMPTS FAILED",
+                "REQUESTS FAILED", "RECOVERY", "PODS RESTARTED", "VERDICT",
             ],
             [_row(trial) for trial in report.trials],
         )
@@ -202,7 +205,8 @@ def _row(trial: TrialReport) -> list[str]:
         name_of(trial),
         str(served.writes_acknowledged),
         f"{served.longest_write_gap_s:.3f} s",
-        str(served.operations_failed + served.operations_unknown),
+        str(served.operations_failed),
+        str(served.operations_unknown),
         str(served.http_requests),
         str(served.http_attempts_failed),
         str(served.http_requests_failed),
@@ -287,8 +291,8 @@ def render_brief(report: Report, probes: Collection[str] = ()) -> str:
         for term, plain in _PLAIN_WORDS.items():
             text = text.replace(term, plain)
         lines.append(_labelled(one.verdict.value, text))
-    passed = sum(one.verdict is Verdict.PASS and one.checked > 0 for _, one in found)
-    counted = f"{passed} of {passed + len(bad)} passed ({safety_and_speed(report)})"
+    checks = checks_by_verdict(report)
+    counted = f"{checks[Verdict.PASS]} of {checks.total()} passed ({safety_and_speed(report)})"
     lines.append(_labelled("checks", f"{counted}; -v shows every step and check"))
     return "\n".join([*lines, f"verdict: {report.verdict.value}"])
 
@@ -298,13 +302,15 @@ def _facts(report: Report, probes: Collection[str]) -> Iterable[tuple[str, str]]
     faults = [str(fault.get("says")) for trial in trials for fault in trial.faults if not fault.get("prepares")]
     yield f"{len(faults)} faults" if len(faults) > 1 else "fault", "; ".join(dict.fromkeys(faults))
     yield "not possible", ", ".join(dict.fromkeys(trials[0].observed.get("left_out", ())))
-    if writes := sum(one.writes_acknowledged for one in served):
-        failed = sum(one.operations_failed + one.operations_unknown for one in served)
-        read_back = [one for one in report.findings if one.rule == _LOST and one.checked]
+    if writes := writes_acknowledged(trials):
+        failed = f"{sum(one.operations_failed for one in served)} operations failed"
+        if unknown := sum(one.operations_unknown for one in served):
+            failed += f", {unknown} of unknown outcome"
+        read_back = [one for one in report.findings if one.rule == LOST_RULE and one.checked]
         lost = "".join(f", {one.violated} lost" + " before the snapshot" * bool(one.note) for one in read_back)
         gap_s = max(one.longest_write_gap_s for one in served)
         pause = f"; longest pause {gap_s:.2f} s" if gap_s else ""
-        yield "writes", f"{writes} acknowledged{lost}{pause}; {failed} operations failed"
+        yield "writes", f"{writes} acknowledged{lost}{pause}; {failed}"
         yield from (("restore", f"{one.note}, and are gone") for one in read_back if one.note)
     if stale_s := [trial.observed[PLAIN]["freshness_s"] for trial in trials if PLAIN in trial.observed]:
         counts = ", ".join(f"{client} {failed} of {made}" for client, (failed, made) in failed_calls(trials).items())
@@ -339,9 +345,6 @@ def slack_advice(report: Report) -> str:
 
 
 # -- the table of many runs --------------------------------------------------------------------------------------------
-
-
-_LOST = "no acknowledged write lost"
 
 
 def matrix(reports: Iterable[Report]) -> str:
@@ -388,15 +391,14 @@ def matrix(reports: Iterable[Report]) -> str:
 def lost_writes(findings: Sequence[Finding]) -> str:
     """Return the number of lost acknowledged writes and the number of checked ones, or ``?`` if this could not be
     judged."""
-    lost = [finding for finding in findings if finding.rule == _LOST]
+    lost = [finding for finding in findings if finding.rule == LOST_RULE]
     if not lost or any(finding.verdict is Verdict.INCONCLUSIVE for finding in lost):
         return "?"
     return f"{sum(finding.violated for finding in lost)} of {sum(finding.checked for finding in lost)}"
 
 
 def _failed_requests(trials: Sequence[TrialReport]) -> str:
-    failed = sum(trial.served.http_requests_failed for trial in trials)
-    return f"{failed} of {sum(trial.served.http_requests for trial in trials)}"
+    return "{} of {}".format(*failed_requests(trials))
 
 
 def _times(trials: Iterable[TrialReport], take: Callable[[TrialReport], float | None]) -> str:

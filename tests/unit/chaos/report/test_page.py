@@ -13,6 +13,7 @@ from chaos.judge.verdict import judge_history
 from chaos.report.page import page
 from tests.browser import FAINT_TEXTS, Browser, browser
 from tests.unit.chaos.judge.verdict_support import OBSERVED, UNTOUCHED
+from tests.unit.chaos.report.observed import leader_kill
 from tests.unit.chaos.stories import SECOND, Story
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("chromedriver", "chromium-driver")]
@@ -122,6 +123,31 @@ def test_a_span_is_zoomed_in_all_charts_and_one_button_goes_back(window: Browser
     window.click("#closer")
     assert window.run(SHOWN)[1] == pytest.approx(whole[1] / 3, abs=0.1)
     assert window.complaints() == []
+
+
+#: Marks a moment. Returns the leader's text, and the number of bars that are drawn there in each row of its chart.
+LED_AT = """
+const slider = document.querySelector('#moment'), paths = [...document.querySelectorAll('#led path')].slice(1);
+slider.value = arguments[0];
+slider.dispatchEvent(new Event('input'));
+const bars = [1, 3, 5].map((n) => paths.filter((path) => path.isPointInFill({x: arguments[0], y: 100 * n / 6})).length);
+return [document.querySelector('#led .now').textContent, bars];
+"""
+
+
+async def test_a_killed_leader_ends_at_its_kill_and_a_late_answer_deposes_nobody(
+    window: Browser, tmp_path: Path
+) -> None:
+    """Regression: the killed replica followed for 0.9 s, and one late answer was drawn as "nobody led"."""
+    history = await leader_kill()
+    path = tmp_path / "report.html"
+    path.write_text(page(history, judge_history(history)))
+    window.open(path.as_uri())
+    drag(window, "#led", 0.2, 0.5, 0.7)
+    assert window.run(LED_AT, 1.9) == ["r1 led, elected in term 1", [2, 1, 1]]
+    assert window.run(LED_AT, 2.1) == ["no leader was known", [0, 1, 1]]
+    assert window.run(LED_AT, 2.5) == ["r2 led, elected in term 2", [0, 2, 1]]
+    assert window.run(LED_AT, 5.0) == ["r2 led, elected in term 2", [0, 2, 0]]
 
 
 def test_it_can_be_read_on_a_phone_and_by_people_who_see_little(window: Browser) -> None:

@@ -102,7 +102,7 @@ def test_the_page_says_what_the_experiment_does_in_its_own_words(tmp_path: Path)
     experiments = [{"name": "isolate", "title": "Isolate", "description": "The leader is <alone>."}, {"name": "other"}]
     (tmp_path / "experiment.json").write_text(json.dumps({"title": "Isolate", "experiments": experiments}))
     write_all(tmp_path)
-    assert "<p>The leader is &lt;alone&gt;.</p>" in (tmp_path / "report.html").read_text()
+    assert "<b>Planned and expected: </b>The leader is &lt;alone&gt;.</p>" in (tmp_path / "report.html").read_text()
 
 
 def test_every_invariant_of_every_trial_is_a_test_case() -> None:
