@@ -17,6 +17,8 @@ WINDOW_S: Final = 120
 #: The cluster counts as not serving after this time without an acknowledged write. An election takes less time.
 _SERVES_WITHIN_S: Final = 1.0
 _MARKS_MAX: Final = 20
+#: No cluster makes this many writes in a second. A restore raises the revision by more, or lowers it.
+_RESTORE_REVISIONS_MIN: Final = 1_000_000
 #: The clocks are checked more often than this. A longer gap means that the console itself was suspended, or the machine
 #: slept. Measurements over such a gap say nothing about the cluster.
 _OWN_PAUSE_S: Final = 1.0
@@ -91,12 +93,13 @@ class ConsoleHistory:
         """Add a mark that may explain the curves."""
         self._marks.append((now_s, what))
 
-    def waiting_s(self, now_s: float) -> float | None:
-        """The time since the last acknowledged write if it is longer than in a healthy cluster. None if the cluster
-        serves or nothing is known."""
+    def waiting_s(self, now_s: float, *, is_down: bool = False) -> float | None:
+        """The time since the last acknowledged write if it is longer than in a healthy cluster, or if the cluster is
+        known to be down. None if the cluster serves or nothing is known."""
         since_s = self._begun_s if self._last_s is None else self._last_s
-        waiting_s = 0.0 if since_s is None else now_s - since_s
-        return waiting_s if waiting_s >= _SERVES_WITHIN_S else None
+        if since_s is None:
+            return None
+        return now_s - since_s if is_down or now_s - since_s >= _SERVES_WITHIN_S else None
 
     def serves(self, now_s: float) -> bool | None:
         """Whether a write was acknowledged recently, or None if this is not known yet."""
@@ -141,8 +144,8 @@ class ConsoleHistory:
         for second in range(first, first + WINDOW_S):
             if second in last and second - 1 in last:
                 (before_s, before), (at_s, revision) = last[second - 1], last[second]
-                # A restore may lower the revision.
-                found.append(round(max(0, revision - before) / (at_s - before_s), 1))
+                is_restore = not 0 <= revision - before < _RESTORE_REVISIONS_MIN
+                found.append(None if is_restore else round((revision - before) / (at_s - before_s), 1))
             else:
                 found.append(None)
         return found

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from controlplane.api.columns import node_status
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
@@ -20,6 +21,7 @@ from controlplane.console.applications import unknown
 from controlplane.console.forecast import ForecastMonitor
 from controlplane.console.history import WINDOW_S, ConsoleHistory
 from controlplane.console.objects import ReadableObjects
+from controlplane.console.pod import PodClient, pod_view
 from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.replicas import ReplicaMonitor
 from controlplane.console.workload import EVERYTHING, KINDS, JudgedObjects, Selection, workload_view
@@ -30,7 +32,7 @@ from controlplane.diagnosis.cluster import LocalFacts
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
 from controlplane.diagnosis.workload import CrashOnsets
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["LiveSections"]
 
@@ -53,7 +55,7 @@ _JUDGE_AGAIN_S: Final = 5.0
 #: Maximum number of cached views. Each page can have its own selection.
 _VIEWS_MAX: Final = 16
 _NAMESPACES_MAX: Final = 500
-_BECAME: Final = {"stopped": "died", "frozen": "froze", "runs": "is back"}
+_BECAME: Final = {"stopped": "stopped", "frozen": "froze", "runs": "runs again"}
 
 
 @dataclass(slots=True)
@@ -101,7 +103,7 @@ class LiveSections:
         self._history = history
         self._machine = machine
         self._replicas = replicas
-        self._forecast = ForecastMonitor(client, lambda: replicas.latest, clock) if forecasts else None
+        self._forecast = ForecastMonitor(client, lambda: replicas.latest, self._nodes, clock) if forecasts else None
         self._writer = SteadyWriter(client, history, clock, namespace=namespace)
         self._objects = ReadableObjects(client, KINDS, self._changed, namespace=namespace, clock=clock, rand=rand)
         #: Number of changes of objects so far.
@@ -117,6 +119,9 @@ class LiveSections:
 
     def _changed(self) -> None:
         self._changes += 1
+
+    def _nodes(self) -> dict[str, str]:
+        return {node.metadata.name: node_status(node) for node in self._objects.list(Node)}
 
     @contextmanager
     def watched(self) -> Iterator[None]:
@@ -161,6 +166,7 @@ class LiveSections:
                     if before.get(name, state) != state:
                         self._history.mark(now_s, f"{name} {_BECAME[state]}")
                 before = self._processes["processes"]
+                self._replicas.exclude({name for name, state in before.items() if state != "runs"})
             if self._history.serves(now_s) or self._writer.refused:
                 self._current_at_s = self._objects.confirmed_s
             await self._clock.sleep(_LOOK_S)
@@ -193,25 +199,33 @@ class LiveSections:
         """All current sections, with the selected objects."""
         self._objects.name(selection.namespace)
         workload, machine = self._workload(selection), self._processes
-        local = None if machine is None else LocalFacts(machine["processes"], machine["broken"])
+        local = None if machine is None else LocalFacts(machine["processes"], machine["broken"], machine["lost"])
         answers, leader = self._replicas.latest, self._replicas.view.get("leader")
         findings = [*workload.problems.findings, *self._ingress_findings, *self._cloud_findings]
         problems = replace(workload.problems, findings=findings)
         access, serving = self._access(), self._serving()
         doubt = self._doubt(access, serving)
+        serves = bool(serving["serves"])
+        # Until the replicas have been asked, a stopped replica would look like any other process.
+        known = local if self._replicas.view else None
+        is_current = access["as_of_ms"] is None
         return {
             **workload.sections,
             **({"applications": unknown(doubt)} if doubt else {}),
-            # Until the replicas have been asked, a stopped replica would look like any other process.
-            "problems": problems_view(answers, leader, problems, local if answers else None),
+            "problems": problems_view(answers, leader, problems, known, serves=serves, is_current=is_current),
             "access": access,
             "serving": serving,
             "replicas": self._replicas.view,
             **({"backups": self._backups} if self._backups is not None else {}),
-            **({"forecast": self._forecast.view, "timeline": self._replicas.timeline} if self._forecast else {}),
+            **({"forecast": self._forecast.view(serves=serves)} if self._forecast else {}),
+            **({"timeline": self._replicas.timeline} if self._forecast else {}),
             "curves": self._curves_now(),
             "machine": self._processes,
         }
+
+    async def pod(self, client: PodClient, key: str) -> dict[str, Any] | None:
+        """The details of the pod NAMESPACE/NAME, or None if it is unknown."""
+        return await pod_view(client, self._objects, key, self._clock.wall_ms(), self._access()["as_of_ms"])
 
     def _doubt(self, access: Mapping[str, Any], serving: Mapping[str, Any]) -> str:
         """The reason why the cached objects do not show whether applications serve now. Empty if they do."""
@@ -277,10 +291,10 @@ class LiveSections:
 
     def _serving(self) -> dict[str, Any]:
         now_s = self._clock.monotonic()
-        waiting_s = self._history.waiting_s(now_s)
+        waiting_s = self._history.waiting_s(now_s, is_down=self._lacks_running_replicas())
         longest_s, ended_s = self._history.longest(now_s) or (None, None)
         return {
-            "serves": self._history.serves(now_s),
+            "serves": self._history.serves(now_s) if waiting_s is None else False,
             "reads": self._current_at_s is not None and now_s - self._current_at_s < _CURRENT_S,
             "waiting_s": None if waiting_s is None else round(waiting_s, 1),
             "longest_s": None if longest_s is None else round(longest_s, 2),
@@ -289,10 +303,17 @@ class LiveSections:
             "period_s": PERIOD_S,
         }
 
+    def _lacks_running_replicas(self) -> bool:
+        """Whether the processes of a local cluster show that it cannot answer the next write."""
+        view = self._replicas.view
+        if self._processes is None or not view:
+            return False
+        states = [self._processes["processes"].get(row["name"], "runs") for row in view["rows"]]
+        return bool(states.count("runs") < view["needed"])
+
     def _wall_ms(self, at_s: float) -> int:
-        """The wall clock at that time. It is rounded to whole seconds, because sections are compared to find
-        changes."""
-        return round(self._clock.wall_ms() / 1000 - self._clock.monotonic() + at_s) * 1000
+        """The wall clock at that time. It has whole seconds, because sections are compared to find changes."""
+        return int(self._clock.wall_ms() / 1000 - self._clock.monotonic() + at_s) * 1000
 
     def _curves_now(self) -> dict[str, Any]:
         """The curves. They are computed once a second."""

@@ -60,10 +60,10 @@ class ChaosRunView(Protocol):
 
 
 def state_of(root: Path) -> dict[str, Any]:
-    """Return the state of a local cluster. ``processes`` maps names to runs, frozen or stopped, and ``broken``
-    describes each fault that chaos has caused."""
+    """Return the state of a local cluster. ``processes`` maps names to runs, frozen or stopped, ``broken``
+    describes each fault that chaos has caused, and ``lost`` has the remedies for processes without data."""
     facts = facts_of(LocalCluster.open(root))
-    return {"processes": facts.processes, "broken": facts.faults}
+    return {"processes": facts.processes, "broken": facts.faults, "lost": facts.lost}
 
 
 class FolderCluster:
@@ -121,7 +121,7 @@ class FolderCluster:
         await self._do(lambda: cluster.start(name))
         await self._clock.sleep(_START_LOOK_S)
         cluster.check_alive([name])
-        return f"{name} is running again"
+        return f"{name} was started"
 
     async def cut(self, one: str, other: str) -> str:
         """Block all traffic between two processes. Returns a message that says what was done. Raises QuarterdeckError

@@ -7,10 +7,14 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, Protocol
 
 from controlplane.api.columns import pod_status
-from controlplane.client import ApiClient, ApiError
+from controlplane.client import ApiError
+from controlplane.console.log_text import plain_log
+from controlplane.console.objects import ReadableObjects
+from controlplane.console.pod_health import PodHealth
 from controlplane.console.workload import event_rows
+from controlplane.kube.objects import queue_key
 from controlplane.kube.pod_states import container_state
-from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Event, Pod
+from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Event, Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 
 __all__ = ["PodClient", "pod_view"]
@@ -20,53 +24,51 @@ _LOG_BYTES_MAX: Final = 32_768
 _LOG_S: Final = 3.0
 
 
-class PodClient(ApiClient, Protocol):
-    """A client that can also read logs."""
+class PodClient(Protocol):
+    """A client that can read logs."""
 
     def logs(self, request: LogsRequest) -> AsyncIterator[bytes]: ...
 
 
-async def pod_view(client: PodClient, namespace: str, name: str) -> dict[str, Any]:
-    """The details of the pod for the page.
-
-    Raises:
-        ApiError: the pod does not exist, or the user may not read it.
-    """
-    pod = await client.get(Pod, name, namespace=namespace)
+async def pod_view(
+    client: PodClient, objects: ReadableObjects, key: str, now_ms: int, as_of_ms: int | None
+) -> dict[str, Any] | None:
+    """The details of the pod NAMESPACE/NAME, or None if it is not cached. They come from the same objects as the rest
+    of the page, so they need no majority. ``as_of_ms`` is the time of these objects if they are outdated."""
+    pod = next((one for one in objects.list(Pod) if queue_key(one) == key), None)
+    if pod is None:
+        return None
     statuses = [*pod.status.initContainerStatuses, *pod.status.containerStatuses]
-    containers, (events, no_events) = await asyncio.gather(
-        asyncio.gather(*(_container(client, pod, status) for status in statuses)), _events(client, pod)
-    )
+    containers = await asyncio.gather(*(_container(client if as_of_ms is None else None, pod, one) for one in statuses))
+    may_read_events = objects.covers(Event, pod.metadata.namespace)
     conditions = [
         {"type": c.type, "says": ": ".join(filter(None, (c.reason, c.message)))}
         for c in pod.status.conditions
         if c.status != "True"
     ]
     return {
-        "name": f"{namespace}/{name}",
+        "name": key,
+        "as_of_ms": as_of_ms,
+        "says": PodHealth([pod], objects.list(Node), now_ms).says(pod),
         "status": pod_status(pod),
         "node": pod.spec.nodeName,
         "address": pod.status.podIP,
         "message": pod.status.message,
         "conditions": conditions,
         "containers": containers,
-        "events": events,
-        "no_events": no_events,
+        "events": event_rows(event for event in objects.list(Event) if _is_about(event, pod)),
+        "no_events": "" if may_read_events else "you may not read the Events of this namespace",
     }
 
 
-async def _events(client: PodClient, pod: Pod) -> tuple[list[dict[str, Any]], str]:
-    """The events of a pod, and an error message if they cannot be read."""
-    fields = f"involvedObject.kind=Pod,involvedObject.name={pod.metadata.name}"
-    try:
-        found = await client.list(Event, namespace=pod.metadata.namespace, field_selector=fields)
-    except ApiError as error:
-        return [], error.message
-    # Skip the events of an earlier pod with the same name.
-    return event_rows(event for event in found.items if event.involvedObject.uid in ("", pod.metadata.uid)), ""
+def _is_about(event: Event, pod: Pod) -> bool:
+    """Whether an event concerns this pod, and not an earlier one with the same name."""
+    about = event.involvedObject
+    is_named = (about.kind, event.metadata.namespace, about.name) == ("Pod", pod.metadata.namespace, pod.metadata.name)
+    return is_named and about.uid in ("", pod.metadata.uid)
 
 
-async def _container(client: PodClient, pod: Pod, status: ContainerStatus) -> dict[str, Any]:
+async def _container(client: PodClient | None, pod: Pod, status: ContainerStatus) -> dict[str, Any]:
     runs = [False] if status.containerID or status.restartCount or status.state.HasField("running") else []
     if status.restartCount:
         runs.append(True)
@@ -74,8 +76,11 @@ async def _container(client: PodClient, pod: Pod, status: ContainerStatus) -> di
     return {"name": status.name, "state": container_state(status), "ready": status.ready, "logs": logs}
 
 
-async def _log(client: PodClient, pod: Pod, container: str, previous: bool) -> dict[str, Any]:
-    """The last lines of a log, or the reason why there are none."""
+async def _log(client: PodClient | None, pod: Pod, container: str, previous: bool) -> dict[str, Any]:
+    """The last lines of a log, or the reason why there are none. ``client`` is None while the cluster does not
+    answer."""
+    if client is None:
+        return {"previous": previous, "text": "", "error": "the cluster does not answer"}
     request = LogsRequest(
         namespace=pod.metadata.namespace, pod=pod.metadata.name, container=container, previous=previous,
         tail_lines=_LINES,
@@ -88,5 +93,5 @@ async def _log(client: PodClient, pod: Pod, container: str, previous: bool) -> d
     except ApiError as failure:
         error = failure.message
     except TimeoutError:
-        error = "its node does not answer"
-    return {"previous": previous, "text": text.decode(errors="replace"), "error": error}
+        error = f"the control plane or the node did not answer within {_LOG_S:g} s"
+    return {"previous": previous, "text": plain_log(text.decode(errors="replace")), "error": error}

@@ -4,9 +4,10 @@ autoscalers."""
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
+from controlplane.console.pod_health import PodHealth
 from controlplane.console.rows import Row
 from controlplane.console.workload import EVERYTHING, JudgedObjects, KnownObjects, Selection
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
@@ -14,12 +15,17 @@ from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.diagnosis.workload import natural, of_nodes, of_pods
 from controlplane.kube.objects import split_key
+from controlplane.local import hints
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["WorkloadProblems", "problems_view"]
 
 #: Maximum number of pods that a problem names.
 _PODS_MAX: Final = 10
+#: The critical findings that say that nothing can be written.
+_NO_WRITES: Final = ("no_majority", "etcd_member_down")
+#: Stands for a leader that only answered writes prove.
+_UNSEEN_LEADER: Final = "?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +48,8 @@ class WorkloadProblems:
         """Examine the cached objects. ``onsets``: when pods began to crash. Without ``judged``, only nodes and pods are
         examined."""
         pods = objects.list(Pod)
-        selected = of_pods(selection.pods(pods), now_ms, onsets)
+        health = judged.health if judged else PodHealth(pods, objects.list(Node), now_ms)
+        selected = of_pods(selection.pods(pods, health), now_ms, onsets)
         everywhere = selected if selection == EVERYTHING else of_pods(pods, now_ms)
         elsewhere = sum(len(one.pods) for one in everywhere) - sum(len(one.pods) for one in selected)
         rows = [*judged.services, *judged.workloads, *judged.autoscalers] if judged else []
@@ -61,12 +68,33 @@ def _finding(row: Row) -> ClusterFinding:
 
 
 def problems_view(
-    replicas: Sequence[ReplicaAnswer], leader: str | None, workload: WorkloadProblems, local: LocalFacts | None
+    replicas: Sequence[ReplicaAnswer],
+    leader: str | None,
+    workload: WorkloadProblems,
+    local: LocalFacts | None,
+    *,
+    serves: bool = False,
+    is_current: bool = True,
 ) -> dict[str, Any]:
-    """The section ``problems``. Rows with ``cached`` come from objects, which are outdated without a majority."""
-    cached = {id(finding) for finding in workload.findings}
+    """The section ``problems``. Rows with ``cached`` come from objects.
+
+    Args:
+        serves: whether writes are answered. That proves a majority, even if too few replicas answer this console.
+        is_current: whether the objects are current. Outdated objects give no advice.
+    """
+    on_etcd = any(one.status and one.status.store_members for one in replicas)
+    if serves and leader is None and not on_etcd:
+        leader = _UNSEEN_LEADER
+    findings = diagnose(replicas, leader, workload.findings, local)
+    if serves:
+        findings = [one for one in findings if not (one.critical and one.cause in _NO_WRITES)]
+    if local is not None:
+        findings = _with_processes(findings, replicas, local, is_current=is_current)
+    cached = {(finding.cause, finding.about) for finding in workload.findings}
     rows: dict[str, dict[str, Any]] = {}
-    for finding in diagnose(replicas, leader, workload.findings, local):
+    for found in findings:
+        is_cached = (found.cause, found.about) in cached
+        finding = replace(found, remedy="") if is_cached and not is_current else found
         key = f"{finding.cause} {finding.about} {finding.status if finding.about else finding.what}"
         rows[key] = {
             "id": key,
@@ -78,6 +106,33 @@ def problems_view(
             "since_ms": finding.since_ms,
             "pods": finding.pods[:_PODS_MAX],
             "more": max(0, len(finding.pods) - _PODS_MAX),
-            "cached": id(finding) in cached,
+            "cached": is_cached,
         }
     return {"rows": [*rows.values()], "elsewhere": workload.elsewhere}
+
+
+def _with_processes(
+    findings: Sequence[ClusterFinding], replicas: Sequence[ReplicaAnswer], local: LocalFacts, *, is_current: bool
+) -> list[ClusterFinding]:
+    """Replace the advice for machines by what the processes of a local cluster show."""
+    if set(local.processes.values()) == {"stopped"} and not (local.faults or local.lost):
+        return [ClusterFinding("process_down", "", f"Run `{hints.start()}`", "Local cluster", "stopped")]
+    halted = {one.about.removeprefix("Process "): one for one in findings if one.cause == "process_down"}
+    starting = [one.name for one in replicas if one.status is None and local.processes.get(one.name) == "runs"]
+    advised = []
+    explained = set()
+    for finding in findings:
+        name = finding.about.partition(" ")[2]
+        remedy = finding.remedy
+        if finding.cause == "no_majority" and starting:
+            remedy = "Follow the advice for each replica"
+        elif finding.cause == "node_not_ready" and name in halted:
+            remedy = halted[name].remedy
+            if is_current:
+                explained.add(halted[name])
+        elif local.processes.get(name) == "runs" and remedy.startswith("Start "):
+            remedy = (
+                f"Its process runs, and may still be starting. If this lasts, read `logs/{name}.log` of the cluster"
+            )
+        advised.append(replace(finding, remedy=remedy))
+    return [finding for finding in advised if finding not in explained]

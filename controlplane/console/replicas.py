@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
@@ -65,8 +66,13 @@ class ReplicaMonitor:
         self._clients: dict[str, OperatorClient] = {}
         self._members: Sequence[MemberStatus] = ()
         self._external = False
-        #: The highest index that any replica had applied at the previous check.
+        #: The highest index that any replica had applied at the last check, and at the one before.
         self._newest = 0
+        self._newest_before = 0
+        #: The last answers by endpoint, and why there was none at all.
+        self._answers: dict[str, ReplicaAnswer] = {}
+        self._obstacle: dict[str, str] | None = None
+        self._halted: Collection[str] = ()
         #: The last known leader, and its term.
         self._led: tuple[str, int] | None = None
         #: Endpoint → time of the last answer, in milliseconds of the wall clock, rounded to whole seconds.
@@ -89,6 +95,13 @@ class ReplicaMonitor:
                 await client.close()
             self._clients.clear()
 
+    def exclude(self, halted: Collection[str]) -> None:
+        """Ignore the answers of these processes, which are known to be stopped or frozen now."""
+        if halted != self._halted:
+            self._halted = halted
+            if self._answers:
+                self._summarize()
+
     async def follow_timeline(self) -> None:
         """Read the timeline until cancelled. A refused request is not repeated, because replicas log each one."""
         while True:
@@ -105,7 +118,7 @@ class ReplicaMonitor:
             elif errors.keys() == set(endpoints):
                 self.timeline = {**self.timeline, "error": "no replica sends it"}
             else:
-                self.timeline = {"rows": rows, "all": len(entries)}
+                self.timeline = {"rows": rows, "all": len(entries), "at_ms": self._clock.wall_ms()}
             await self._clock.sleep(_TIMELINE_S)
 
     def _known_endpoints(self) -> list[str]:
@@ -127,23 +140,35 @@ class ReplicaMonitor:
             known = {member.name: member for member in self._members} if self._external else {}
             self._members = [*(known | {member.name: member for member in newest.members}).values()]
             self._history.reached(self._clock.monotonic(), newest.revision)
-        by_endpoint = {
-            endpoint: answer if isinstance(answer, StatusResponse) else None
-            for endpoint, answer in zip(endpoints, heard, strict=True)
-        }
-        view = replicas_view(by_endpoint, self._members, newest_before=self._newest, external=self._external)
         now_ms = self._clock.wall_ms() // 1000 * 1000
-        self._heard_ms |= {endpoint: now_ms for endpoint, answer in by_endpoint.items() if answer is not None}
+        for endpoint, answer in zip(endpoints, heard, strict=True):
+            if isinstance(answer, StatusResponse):
+                self._heard_ms[endpoint] = now_ms
         facts = await asyncio.gather(*(self._facts(at, *one) for at, one in zip(endpoints, timed, strict=True)))
-        self.latest = facts if answers else ()
         errors = [answer for answer in heard if isinstance(answer, StatusError)]
-        view["trouble"] = None if answers else await self._trouble(errors)
-        self.view = view
-        if view["leader"] is not None:
-            led, self._led = self._led, (view["leader"], view["term"])
-            if led not in (None, self._led):
-                self._history.mark(self._clock.monotonic(), f"{view['leader']} leads")
+        self._obstacle = None if answers else await self._trouble(errors)
+        self._answers = dict(zip(endpoints, facts, strict=True))
+        self._newest_before = self._newest
         self._newest = max((answer.applied_index for answer in answers), default=self._newest)
+        self._summarize()
+        if self.view["leader"] is not None:
+            led = (self.view["leader"], self.view["term"])
+            if self._led not in (None, led):
+                self._history.mark(self._clock.monotonic(), f"{self.view['leader']} leads")
+            self._led = led
+
+    def _summarize(self) -> None:
+        """Set ``view`` and ``latest`` together, so that they agree."""
+        answers = {
+            endpoint: replace(one, status=None) if one.name in self._halted else one
+            for endpoint, one in self._answers.items()
+        }
+        statuses = {endpoint: one.status for endpoint, one in answers.items()}
+        view = replicas_view(statuses, self._members, newest_before=self._newest_before, external=self._external)
+        # Followers name their leader for a moment after it has stopped.
+        leader = None if view["leader"] in self._halted else view["leader"]
+        self.view = {**view, "leader": leader, "trouble": self._obstacle}
+        self.latest = [*answers.values()] if any(one is not None for one in statuses.values()) else ()
 
     async def _facts(self, endpoint: str, answer: StatusResponse | StatusError, clock_s: float) -> ReplicaAnswer:
         if isinstance(answer, StatusResponse):

@@ -25,10 +25,9 @@ from aiohttp import web
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
-from controlplane.client import ApiError
 from controlplane.console.live import LiveSections
 from controlplane.console.machine import FolderCluster
-from controlplane.console.pod import PodClient, pod_view
+from controlplane.console.pod import PodClient
 from controlplane.console.workload import Selection
 
 __all__ = ["HOST", "ConsoleServer"]
@@ -167,10 +166,10 @@ class ConsoleServer:
         """Answer with the details of a pod."""
         if self._client is None:
             raise web.HTTPNotFound(text="this console does not show pod details\n")
-        try:
-            view = await pod_view(self._client, request.query.get("namespace", ""), request.query.get("name", ""))
-        except ApiError as error:
-            return web.Response(status=409, text=error.message)
+        key = f"{request.query.get('namespace', '')}/{request.query.get('name', '')}"
+        view = await self._live.pod(self._client, key)
+        if view is None:
+            return web.Response(status=409, text="the pod no longer exists, or you may not read it")
         return web.json_response(view)
 
     async def _act(self, request: web.Request) -> web.Response:

@@ -40,6 +40,11 @@ _PODS_MAX: Final = 60
 _ROWS_MAX: Final = 50
 _EVENTS_MAX: Final = 40
 
+_READY: Final = "ready"
+_NOT_READY: Final = "not ready"
+#: The words with which the page's summaries count the pods of a state.
+_COUNTED_AS: Final = {BAD: (_NOT_READY, "failing"), UNSURE: (_NOT_READY,)}
+
 
 class KnownObjects(Protocol):
     """The cached objects."""
@@ -54,20 +59,31 @@ class Selection:
     namespace: str = ""
     search: str = ""
 
-    def takes(self, namespace: str, *texts: str) -> bool:
-        """Whether an object in this namespace and with these texts is selected."""
+    def takes(self, namespace: str, *texts: str, states: Iterable[str] = ()) -> bool:
+        """Whether an object in this namespace, with these texts and in these states is selected."""
+        return self.namespace in ("", namespace) and self.finds(*texts, states=states)
+
+    def finds(self, *texts: str, states: Iterable[str] = ()) -> bool:
+        """Whether the search occurs in a text or a state. "ready" finds only that state, and none that denies it."""
         wanted = self.search.lower()
-        return self.namespace in ("", namespace) and (not wanted or any(wanted in text.lower() for text in texts))
+        if wanted == _READY:
+            states = [state for state in states if state.lower() == _READY]
+        return any(wanted in text.lower() for text in (*texts, *states))
 
     def rows(self, rows: Iterable[Row]) -> list[Row]:
         """The selected rows of workloads, autoscalers or Services."""
-        return [row for row in rows if self.takes(split_key(row["name"])[0], row["name"], row["status"])]
+        return [row for row in rows if self.takes(split_key(row["name"])[0], row["name"], states=[row["status"]])]
 
-    def pods(self, pods: Sequence[Pod]) -> Sequence[Pod]:
-        """The selected pods."""
+    def pods(self, pods: Sequence[Pod], health: PodHealth) -> Sequence[Pod]:
+        """The selected pods. Each word with which the page or kubectl describes a pod finds it."""
         if self == EVERYTHING:
             return pods
-        return [p for p in pods if self.takes(p.metadata.namespace, queue_key(p), pod_status(p), p.spec.nodeName)]
+
+        def is_selected(pod: Pod) -> bool:
+            states = (health.says(pod), pod_status(pod), *_COUNTED_AS.get(health.states[queue_key(pod)], ()))
+            return self.takes(pod.metadata.namespace, queue_key(pod), pod.spec.nodeName, states=states)
+
+        return [*filter(is_selected, pods)]
 
 
 EVERYTHING: Final = Selection()
@@ -117,18 +133,18 @@ def workload_view(
 ) -> dict[str, Any]:
     """The sections of the page, by name. Without ``judged``, no object counts as a problem just because it is late."""
     judged = judged or JudgedObjects.of(objects, 0)
-    services, workloads = selection.rows(judged.services), selection.rows(judged.workloads)
+    scope = Selection(selection.namespace)  # a search finds objects, and must not change the verdict
     events = [
         event
         for event in objects.list(Event)
-        if selection.takes(event.metadata.namespace, _about(event), event.reason, event.message)
+        if selection.takes(event.metadata.namespace, _about(event), states=(event.reason, event.message))
     ]
     return {
-        "applications": applications_view(services, workloads, judged.unread),
-        "nodes": _nodes(objects.list(Node), selection.pods(objects.list(Pod)), selection, judged.health),
-        "workloads": limited(workloads, _ROWS_MAX),
+        "applications": applications_view(scope.rows(judged.services), scope.rows(judged.workloads), judged.unread),
+        "nodes": _nodes(objects.list(Node), selection.pods(objects.list(Pod), judged.health), selection, judged.health),
+        "workloads": limited(selection.rows(judged.workloads), _ROWS_MAX),
         "autoscalers": limited(selection.rows(judged.autoscalers), _ROWS_MAX),
-        "services": limited(services, _ROWS_MAX),
+        "services": limited(selection.rows(judged.services), _ROWS_MAX),
         "events": event_rows(events),
         "event_counts": {"all": len(events), "warnings": sum(event.type == "Warning" for event in events)},
     }
@@ -144,7 +160,7 @@ def _nodes(nodes: Sequence[Node], pods: Sequence[Pod], selection: Selection, hea
     rows: list[Row] = [
         {"name": node.metadata.name, "status": node_status(node), "serves": node_serves(node)}
         for node in nodes
-        if selection.search.lower() in node.metadata.name.lower() or node.metadata.name in on_node
+        if node.metadata.name in on_node or selection.finds(node.metadata.name, states=_node_states(node))
     ]
     # Also show pods whose node was deleted, or may not be read by the user.
     known = {"", *(node.metadata.name for node in nodes)}
@@ -164,6 +180,11 @@ def _nodes(nodes: Sequence[Node], pods: Sequence[Pod], selection: Selection, hea
         "ready": sum(map(pod_is_ready, pods)),
         "states": _states(pods, health),
     }
+
+
+def _node_states(node: Node) -> list[str]:
+    states = node_status(node).split(",")
+    return states if node_serves(node) else [*states, _NOT_READY, "down"]
 
 
 def _pods(pods: Sequence[Pod], health: PodHealth) -> dict[str, Any]:

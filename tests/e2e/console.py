@@ -86,7 +86,7 @@ def _take_pictures(target: Path, folder: Path) -> None:
             window.run("document.activeElement.blur()")
             (target / "console.png").write_bytes(window.picture())
             window.click("#restore")
-            window.until("return document.querySelector('#done').textContent.includes('is running again')")
+            window.until("return document.querySelector('#done').textContent.includes('was started')")
             qd.ok("chaos", "run", "leader-kill", "--seed", "7", timeout_s=120.0)
             (report,) = (qd.root / "chaos").glob("*-leader-kill/report.html")
             window.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.clearDeviceMetricsOverride", "params": {}})

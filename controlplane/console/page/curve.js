@@ -3,6 +3,8 @@
 import { make, say } from "./dom.js";
 
 const SVG = "http://www.w3.org/2000/svg";
+/** Times get a logarithmic scale if they differ by more than this factor. */
+const WIDE = 40;
 
 /** Create a curve with a title. `draw` shows new values. `point` selects the second whose value is shown as text. */
 export function curve(title, unit, digits) {
@@ -32,10 +34,14 @@ export function curve(title, unit, digits) {
     tell();
     const known = values.filter((value) => value !== null);
     const top = Math.max(...known, 10 ** -digits);
-    say(range, known.length ? `at most ${text(Math.max(...known))}` : "");
+    // On a linear scale, one long outage would hide all other values.
+    const least = Math.max(Math.min(...known), 10 ** -digits) / 2;
+    const isWide = top > WIDE * least && unit !== "";
+    const part = (y) => (isWide ? Math.log(Math.max(y, least) / least) / Math.log(top / least) : y / top);
+    say(range, known.length ? `at most ${text(Math.max(...known))}${isWide ? "; logarithmic scale" : ""}` : "");
     lines.setAttribute("d", marks.map((second) => `M${second},0V100`).join(""));
     drawing.setAttribute("viewBox", `0 0 ${values.length - 1} 100`);
-    const point = ([x, y]) => `${x},${((1 - y / top) * 94 + 3).toFixed(1)}`; // leave room for the width of the line
+    const point = ([x, y]) => `${x},${((1 - part(y)) * 94 + 3).toFixed(1)}`; // leave room for the width of the line
     const runs = runsOf(values);
     line.setAttribute("d", runs.map((run) => `M${run.map(point).join("L")}`).join(""));
     const filled = (run) => `M${run[0][0]},100L${run.map(point).join("L")}V100Z`;

@@ -91,7 +91,7 @@ export function nodesSection({ podButton, breaker, showBreaker }) {
       },
     });
     const failing = pods.states.bad - rows.filter((pod) => pod.state === "bad").length;
-    if (total === 0) say(rest, access.refused.pods ? "" : "no pods");
+    if (total === 0) say(rest, access.refused.pods ? "" : `no pods${isSelected() ? " that match" : ""}`);
     else if (isWhole) say(rest, pods.more ? `${more(pods.more)}${failing ? `, ${failing} failing` : ""}; use the search` : "");
     else say(rest, failing ? `${rows.length ? more(failing) : failing} failing` : "");
     rest.classList.toggle("failing", failing > 0);
@@ -112,9 +112,12 @@ export function nodesSection({ podButton, breaker, showBreaker }) {
       create,
       update: (card, node) => {
         const unread = access.refused.nodes ? "its state is unknown: you may not read nodes" : "no node of this name";
-        const was = node.name && access.as_of_ms !== null ? "was " : "";
+        // The cluster needs some seconds to notice that an agent has stopped.
+        const process = Object.hasOwn(machine?.processes ?? {}, node.name) ? machine.processes[node.name] : "runs";
+        const isUnnoticed = node.serves && process !== "runs";
+        const was = isUnnoticed ? `${process}, was ` : node.name && access.as_of_ms !== null ? "was " : "";
         say(card.querySelector("h3 .status"), node.serves === null ? unread : was + node.status.replaceAll(",", ", "));
-        card.dataset.state = stateOf(node);
+        card.dataset.state = isUnnoticed ? "bad" : stateOf(node);
         showPods(card, node, size, access);
         if (node.name) showBreaker(card.querySelector("button.breaker"), node.name, machine);
       },

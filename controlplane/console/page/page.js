@@ -52,6 +52,8 @@ function showServing({ serving, replicas }) {
     tile("serving", "Unknown", "This page gets no updates.");
   } else if (replicas.rows === undefined) {
     tile("serving", "…", "The control-plane replicas are being asked.");
+  } else if (serving.serves && answering < needed) {
+    tile("serving", "Yes", `A write was answered in the last second; ${count} this console.`, "unsure");
   } else if (serving.serves) {
     tile("serving", "Yes", `Writes are answered; ${count}.${risk(replicas)}`, state);
   } else if (trouble) {
@@ -64,34 +66,46 @@ function showServing({ serving, replicas }) {
   } else if (serving.serves === null) {
     tile("serving", "…", "The first write is under way.");
   } else {
-    const why = answering < needed ? `, and ${needed} must: start one that is stopped.` : ".";
+    const why = answering < needed ? `, and ${needed} must.` : ".";
     tile("serving", "No", `No write was answered for ${seconds(serving.waiting_s)}. ${count}${why}`, "bad");
   }
-  showLeader(replicas);
-  if (serving.refused) {
-    tile("longest", "Unknown", "Not measured: this page has no permission to write.");
-  } else if (serving.longest_s === null) {
-    tile("longest", "…", "");
-  } else {
-    const ended = serving.longest_at_ms === null ? "It goes on" : `At ${clock(serving.longest_at_ms)}`;
-    tile("longest", seconds(serving.longest_s), `${ended}. This page makes a small write every ${serving.period_s} s.`);
-  }
+  showLeader(replicas, serving);
 }
 
-function showLeader({ rows, leader, term, trouble, answering, voters, needed }) {
+const RECENT_S = 15;
+
+/** Show the current pause, or else the leader's figure for the last fail-over, or else this page's own measurement. */
+function showPause({ serving, replicas: { failover }, curves: { pause_s: pauses } }) {
+  const show = (title, ...content) => {
+    say(at("pause").querySelector("dt"), title);
+    tile("pause", ...content);
+  };
+  const own = `This page makes a small write every ${serving.period_s}\u00a0s.`;
+  const ended = failover && `Until ${clock(failover.ended_ms)}, as the leader measured it.`;
+  const recent = pauses.slice(-RECENT_S).filter((pause) => pause !== null);
+  const longest = `Longest pause in the last ${RECENT_S} s`;
+  if (serving.serves === false) show("Pause of writes", seconds(serving.waiting_s), `It goes on. ${own}`, "bad");
+  else if (failover) show("Pause at the last fail-over", seconds(failover.pause_s), ended);
+  else if (serving.refused) show(longest, "Unknown", "Not measured: this page has no permission to write.");
+  else show(longest, recent.length ? seconds(Math.max(...recent)) : "…", own);
+}
+
+function showLeader({ rows, leader, term, trouble, answering, voters, needed }, { serves }) {
   if (rows === undefined) tile("leader", "…", "");
   else if (leader) tile("leader", leader, `Term ${term}: each election begins a new one.`);
   else if (trouble) tile("leader", "Unknown", "No control-plane replica answers this console.", "bad");
   else if (answering < needed) tile("leader", "Unknown", `Only ${answering} of ${voters} replicas answer here.`, "bad");
+  else if (serves) tile("leader", "Unknown", "The replicas have not named one to this console yet.", "unsure");
   else tile("leader", "Nobody", "No majority of the replicas agrees on one.", "bad");
 }
 
 const SERVE = { yes: "Yes", partly: "Partly", no: "No", none: "None yet", unknown: "Unknown" };
 
 function showApplications({ applications: { serve, state, why, evidence }, access }) {
-  const scope = isSelected() ? "Only those that match." : access.limited ? "Only your namespaces." : "";
+  const namespace = at("namespace").value.trim();
+  const scope = namespace ? "Only this namespace." : access.limited ? "Only your namespaces." : "";
   if (heard.isOld) tile("applications", "Unknown", "This page gets no updates.");
-  else if (serve === "none" && isSelected()) tile("applications", "None", "No Service or workload matches.");
+  else if (serve === "none" && namespace) tile("applications", "None", "No Service or workload should run in this namespace.");
   else tile("applications", SERVE[serve], [evidence && scope, why, evidence].filter(Boolean).join(" "), state);
 }
 
@@ -100,9 +114,9 @@ const UNFOLDED = 3;
 const PODS_NAMED = 2;
 
 /** Show all problems with their reason, remedy and start time. */
-function showProblems({ problems: { rows, elsewhere }, access, applications, replicas }) {
+function showProblems({ problems: { rows, elsewhere }, access, applications, replicas, serving }) {
   const asOf = access.as_of_ms;
-  const isBlind = heard.isOld || applications.serve === "unknown" || replicas.trouble !== null;
+  const isBlind = heard.isOld || applications.serve === "unknown" || replicas.trouble !== null || serving.serves === false;
   at("problems").dataset.state = rows.length + elsewhere > 0 ? "bad" : "";
   if (rows.length) saySum(at("problems-sum"), counted(rows.length, "problem"));
   else if (isBlind) saySum(at("problems-sum"), "Unknown.");
@@ -139,7 +153,7 @@ function showProblems({ problems: { rows, elsewhere }, access, applications, rep
 /** Show which objects the user may read, and whether they are up to date. */
 function showAccess({ access }) {
   const asOf = access.as_of_ms;
-  const old = asOf === null ? "" : `As of ${clock(asOf)}: without a majority, newer changes are unknown.`;
+  const old = asOf === null ? "" : `As of ${clock(asOf)}: this page cannot confirm newer changes.`;
   for (const section of document.querySelectorAll(".objects")) {
     section.toggleAttribute("data-old", old !== "");
     section.querySelector(".as-of").hidden = old === "";
@@ -296,10 +310,11 @@ function showReplicas({ replicas, machine }) {
     },
     update: (line, row) => {
       const [state, term, behind] = line.querySelectorAll("td");
-      say(state, row.role || silence(row, machine));
+      const leads = row.name === replicas.leader;
+      say(state, row.role === "leader" && !leads ? "claims to lead" : row.role || silence(row, machine));
       say(term, `${row.term ?? "–"}`);
       say(behind, `${row.behind ?? "–"}`);
-      line.dataset.state = row.role === "leader" ? "leads" : row.role ? "" : "bad";
+      line.dataset.state = leads && row.role ? "leads" : row.role ? "" : "bad";
       showBreaker(line.querySelector("button.breaker"), row.name, machine);
     },
   });
@@ -321,9 +336,10 @@ function showCallers({ replicas }) {
   });
 }
 
-/** Show the recovery points of the backups, and the last restore trials. */
-function showBackups({ backups = {} }) {
+/** Show the data at risk, the recovery points of the backups, and the last restore trials. */
+function showBackups({ backups = {}, replicas }) {
   const facts = Object.entries(backups).map(([key, text]) => [key === "place" ? "location" : key, text]);
+  if (replicas.rows) facts.unshift(["data at risk", replicas.data_at_risk ?? "unknown: this page cannot read the leader's figure"]);
   at("backups").hidden = facts.length === 0;
   sync(at("backups").querySelector("ul"), facts, {
     key: ([heading]) => heading,
@@ -369,13 +385,15 @@ function showForecast({ forecast }) {
   const [lasting, temporary] = ["lasting", "temporary"]
     .map((severity) => troubled.filter((node) => node.rows.some((row) => row.severity === severity)).length);
   const machines = counted(forecast.nodes.length, "machine");
-  saySum(
-    at("forecast-sum"),
+  const results = [
     lasting && [`${lasting} of ${machines} would cause lasting harm.`, "bad"],
     temporary && [`${temporary} of ${machines} would cause temporary harm.`, "unsure"],
     forecast.unread.length ? ["The forecast is incomplete.", "unsure"] : lasting + temporary === 0 && "No harm was found.",
     `As of ${clock(forecast.at_ms)}.`,
-  );
+  ];
+  const outdated = `Outdated: replicas or nodes have changed since ${clock(forecast.at_ms)}.`;
+  saySum(at("forecast-sum"), ...(forecast.is_outdated ? [outdated] : results));
+  at("forecast").toggleAttribute("data-old", forecast.is_outdated);
   sync(at("forecast").querySelector("ul"), troubled.slice(0, FORECASTS_MAX), {
     key: (node) => node.name,
     create: (node) => make("li", {}, make("h3", {}, node.name), make("ul", { class: "effects" }), make("p", { class: "quiet" })),
@@ -410,7 +428,7 @@ function showRecent({ events, event_counts: { all, warnings }, access }) {
 }
 
 /** Show the timeline, the newest entry first. */
-function showTimeline({ timeline: { rows = [], all = 0, error = "" } = {} }) {
+function showTimeline({ timeline: { rows = [], all = 0, at_ms: readMs, error = "" } = {} }) {
   const newest = rows.length ? `${all} in all, the last at ${clock(rows[0].at_ms)}.` : "";
   say(at("timeline-sum"), error ? `Not current: ${error}.` : newest);
   sync(at("timeline").querySelector("ol"), rows, {
@@ -419,7 +437,7 @@ function showTimeline({ timeline: { rows = [], all = 0, error = "" } = {} }) {
     update: (item, row) => {
       say(item.querySelector("time"), clock(row.at_ms));
       sayMessage(item.querySelector("span"), row.text);
-      say(item.querySelector("b"), row.lasted && `(${row.lasted})`);
+      say(item.querySelector("b"), row.lasted && `(${row.lasted}${row.lasted === "ongoing" ? ` at ${clock(readMs)}` : ""})`);
       item.dataset.state = row.lasted === "ongoing" ? "bad" : "";
     },
   });
@@ -427,9 +445,9 @@ function showTimeline({ timeline: { rows = [], all = 0, error = "" } = {} }) {
 }
 
 const SECTIONS = [
-  showServing, showApplications, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas,
-  showCallers, showOthers, showBackups, showNodes, showWorkloads, showAutoscalers, showServices, showForecast, showRecent,
-  showTimeline,
+  showServing, showPause, showApplications, showProblems, showAccess, showActions, showLinks, showRun, showCurves,
+  showReplicas, showCallers, showOthers, showBackups, showNodes, showWorkloads, showAutoscalers, showServices,
+  showForecast, showRecent, showTimeline,
 ];
 
 function draw() {
@@ -471,6 +489,7 @@ async function act(button, actions) {
       answers.push("the console does not answer, so it is unknown whether this was done");
     }
   }
+  at("done").dataset.at = `${clock(Date.now())}: `;
   sayCode(at("done"), `${answers.join("; ")}.`);
   button.removeAttribute("aria-busy");
   return !isRefused;
@@ -534,6 +553,9 @@ async function live() {
 function visible() {
   return new Promise((go) => document.addEventListener("visibilitychange", go, { once: true }));
 }
+
+// The address of a restarted console differs only in its secret, so the browser does not load the page by itself.
+addEventListener("hashchange", () => location.reload());
 
 document.addEventListener("visibilitychange", () => document.hidden && stream.abort());
 

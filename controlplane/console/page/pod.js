@@ -38,7 +38,10 @@ function showLogs(item, logs) {
 
 function draw(pod) {
   const where = pod.node ? ` on ${pod.node}` : ", on no node yet";
-  say(at("pod-is"), `${pod.status}${where}${pod.message && `: ${pod.message}`}. As of ${clock(Date.now())}.`);
+  const status = pod.says === pod.status ? pod.status : `${pod.status} (${pod.says})`;
+  const asOf = `As of ${clock(pod.as_of_ms ?? Date.now())}${pod.as_of_ms ? ": this page cannot confirm newer changes" : ""}`;
+  say(at("pod-is"), `${status}${where}${pod.message && `: ${pod.message}`}. ${asOf}.`);
+  at("pod").toggleAttribute("data-old", pod.as_of_ms !== null);
   sync(at("pod-conditions"), pod.conditions, {
     key: (condition) => condition.type,
     create: () => make("li"),
@@ -85,8 +88,10 @@ async function openPod(key, headers) {
       failure = "the console does not answer";
     }
     if (closed.signal.aborted) return;
-    dialog.toggleAttribute("data-old", failure !== "");
-    if (failure) say(at("pod-is"), `It cannot be read now: ${failure}`);
+    if (failure) {
+      dialog.toggleAttribute("data-old", true);
+      say(at("pod-is"), `It cannot be read now: ${failure}`);
+    }
     await new Promise((go) => setTimeout(go, AGAIN_MS));
   }
 }

@@ -4,7 +4,7 @@ answers."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -68,9 +68,14 @@ class FakeReplicas:
         votes = {"needed": 2, "answering": len(names), "voters": 3, "spare": len(names) - 2}
         self.view = {"leader": leader, "term": term, "external": False, "rows": rows, "trouble": None, **votes}
         self.view["callers"] = [{"caller": MARKUP, "operation": "list pods", "started": 9, "refused": 5, "percent": 7}]
+        members = [{"name": row["name"], "unreached": "" if row["role"] else "refused"} for row in rows]
         self.latest = [
-            ReplicaAnswer(name, StatusResponse(name=name) if name in names else None) for name in ("r1", "r2", "r3")
+            ReplicaAnswer(name, StatusResponse(name=name, members=members) if name in names else None)
+            for name in ("r1", "r2", "r3")
         ]
+
+    def exclude(self, halted: Collection[str]) -> None:
+        """The script decides which replicas answer."""
 
     async def run(self) -> None:
         await asyncio.Event().wait()
@@ -91,7 +96,8 @@ class FakeMachine:
 
     def view(self) -> dict[str, Any]:
         links = {"missing": self.uncuttable, "cut": list(self.links)}
-        return {"processes": dict(self.processes), "broken": list(self.broken), "links": links, "run": self.run}
+        state = {"processes": dict(self.processes), "broken": list(self.broken), "lost": {}}
+        return {**state, "links": links, "run": self.run}
 
     async def kill(self, name: str) -> str:
         if name not in self.processes:
@@ -124,7 +130,7 @@ def _as_sent(kind: Any, obj: Any) -> Any:
 
 
 class ApiWithLogs(FakeApi):
-    """An API whose logs contain the container's name and mark the logs of the previous run. It sends the
+    """An API whose logs contain the container's name in red and mark the logs of the previous run. It sends the
     same kinds as JSON as the real API does."""
 
     async def list(self, kind: Any, **said: Any) -> Any:
@@ -136,14 +142,14 @@ class ApiWithLogs(FakeApi):
             yield one if one.object is None else replace(one, object=_as_sent(kind, one.object))
 
     async def logs(self, request: LogsRequest) -> AsyncIterator[bytes]:
-        yield f"{request.container}{' before' if request.previous else ''} {MARKUP}\n".encode()
+        yield f"\x1b[1;31m{request.container}\x1b[0m{' before' if request.previous else ''} {MARKUP}\r\n".encode()
 
 
 class Rig:
     """All parts of one console. ``machine`` is None if there is no local cluster."""
 
-    def __init__(self, machine: FakeMachine | None) -> None:
-        clock, rand = SystemClock(), SeededRand(1)
+    def __init__(self, machine: FakeMachine | None, seed: int = 1) -> None:
+        clock, rand = SystemClock(), SeededRand(seed)
         self.loop = asyncio.get_running_loop()
         self.api, self.replicas, self.machine = ApiWithLogs(), FakeReplicas(), machine
         self.live = LiveSections(
@@ -168,10 +174,10 @@ class Rig:
 
 
 @asynccontextmanager
-async def console(machine: FakeMachine | None = None) -> AsyncIterator[Rig]:
+async def console(machine: FakeMachine | None = None, *, port: int = 0, seed: int = 1) -> AsyncIterator[Rig]:
     """A console that runs during a ``with`` block."""
-    rig = Rig(machine)
-    await rig.server.start(0)
+    rig = Rig(machine, seed)
+    await rig.server.start(port)
     running = asyncio.create_task(rig.live.run())
     try:
         yield rig

@@ -94,7 +94,14 @@ def test_the_verdict_is_unknown_if_the_user_may_not_read_the_evidence() -> None:
 
 def test_a_failing_workload_outside_the_selection_is_counted() -> None:
     found = view(*service("web", "web-1"), *service("db"), selection=Selection(search="web"))
-    assert (verdict(found)[0], found["elsewhere"]) == ("yes", 1)
+    assert found["elsewhere"] == 1
+
+
+def test_a_search_does_not_change_the_verdict() -> None:
+    """Regression: a search for a pod's name turned the verdict into None."""
+    objects = (*deployment("web", 1), *service("web", "web-1"), *service("db"))
+    for search in ("web-1", "web", "nothing"):
+        assert verdict(view(*objects, selection=Selection(search=search))) == ("partly", "Down: db.")
 
 
 def test_each_kind_of_workload_has_a_row() -> None:

@@ -79,7 +79,9 @@ def test_writes_of_everybody_are_counted_by_revisions_over_the_time_between_look
     for at_s, revision in ((1000.2, 100), (1000.7, 105), (1001.2, 110), (1001.9, 129), (1002.9, 20)):
         history.reached(at_s, revision)
     rates = history.curves(1003.0)["writes"]
-    assert rates[-3:] == [None, 20.0, 0.0]  # the last value follows a restore, which lowers the revision
+    assert rates[-3:] == [None, 20.0, None]  # the last value follows a restore that has lowered the revision
+    history.reached(1003.9, 1_000_000_020)
+    assert history.curves(1004.0)["writes"][-1] is None
 
 
 def test_what_is_older_than_the_window_is_forgotten() -> None:

@@ -335,4 +335,15 @@ async def test_a_process_that_died_while_nobody_looked_did_not_die_when_the_page
     cluster.machine.processes["r1"] = "stopped"
     with cluster.live.watched():
         await cluster.pass_s(1)
-        assert [mark["what"] for mark in cluster.live.sections()["curves"]["marks"]] == ["r3 died"]
+        assert [mark["what"] for mark in cluster.live.sections()["curves"]["marks"]] == ["r3 stopped"]
+
+
+async def test_a_cluster_whose_majority_is_stopped_does_not_serve_even_just_after_a_write(cluster: Cluster) -> None:
+    with cluster.live.watched():
+        await cluster.pass_s(1)
+        cluster.machine.processes |= {"r1": "stopped", "r3": "frozen"}
+        cluster.replicas.answer("r2", leader=None)
+        await cluster.pass_s(0.3)
+        found = cluster.live.sections()
+        assert found["serving"]["serves"] is False
+        assert found["problems"]["rows"][0]["text"].startswith("no majority")

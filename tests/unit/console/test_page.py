@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -95,6 +97,7 @@ def _look(rig: Rig, machine: FakeMachine, folder: Path) -> None:
 
         _check_selection(window)
         _check_pause(window, rig)
+        _check_failover(window, rig)
         _check_trouble(window, rig)
         _check_hidden(window, rig)
         _check_phone(window)
@@ -155,6 +158,60 @@ def _look_at_sizes(rig: Rig, folder: Path) -> None:
         assert window.run(counts) == [60, 37]
         assert window.complaints() == []
         _check_phone(window)
+
+
+async def test_the_page_follows_a_lost_majority_its_return_and_a_restart_of_the_console(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        window = await asyncio.to_thread(stack.enter_context, browser(tmp_path))
+        async with console() as rig:
+            for one in (node("node-1"), *deployment("web", 1), crashing("db-1", "node-1")):
+                rig.api.put(one)
+            await asyncio.to_thread(_check_lost_majority, window, rig)
+        async with console(port=rig.server.port, seed=2) as restarted:
+            await asyncio.to_thread(_check_new_address, window, restarted)
+
+
+def _check_lost_majority(window: Browser, rig: Rig) -> None:
+    """Regression: after a slow forecast during the outage, the page said for minutes that the majority is lost. And a
+    pod's details ended in "the console does not answer"."""
+    forecast = "document.querySelector('#forecast').textContent"
+    window.open(rig.server.address)
+    window.until(f"return {forecast}.includes('As of')")
+    answered_list = rig.api.list
+
+    async def slow_list(kind: Any, **options: Any) -> Any:
+        await asyncio.sleep(0.5)
+        return await answered_list(kind, **options)
+
+    with patch.object(rig.api, "list", slow_list):
+        for verb in ("patch", "get"):
+            rig.api.fail_next(verb, UnavailableError(Code.UNAVAILABLE, "no leader"), times=1_000_000)
+        rig.replicas.answer("r1", leader=None)
+        window.until(f"return {forecast}.includes('already down') && {forecast}.includes('As of')")
+        window.until("return document.querySelector('#nodes').closest('section').hasAttribute('data-old')")
+        window.click("#nodes [data-key='default/db-1'] button")
+        said = window.until("return document.querySelector('#pod-is').textContent.match(/.*[^…]$/)?.[0]")
+        assert said.startswith("CrashLoopBackOff on node-1. As of ")
+        assert said.endswith("cannot confirm newer changes.")
+        window.click("#pod form button")
+
+    # Writes return before the replicas are asked again.
+    rig.api._faults.clear()
+    serves = "document.querySelector('#serving .figure').textContent === 'Yes'"
+    assert "no majority" not in window.until(f"return {serves} && document.querySelector('main').innerText")
+    assert "Outdated" in window.run(f"return {forecast}")
+    began_s = time.monotonic()
+    rig.replicas.answer("r1", "r2", "r3")
+    window.until(f"return !/already down|Outdated|ncomplete/.test({forecast})")
+    assert time.monotonic() - began_s < 25
+
+
+def _check_new_address(window: Browser, rig: Rig) -> None:
+    """Regression: the old tab kept the old secret, because only the part after the # had changed."""
+    window.until("return document.querySelector('#connection').textContent.includes('the complete address')")
+    window.open(rig.server.address)
+    wait_until(lambda: rig.live.lookers == 1, 30)
+    window.until("return document.querySelector('#connection').textContent === 'Live'")
 
 
 def _check_problems(window: Browser) -> None:
@@ -230,7 +287,15 @@ def _check_pause(window: Browser, rig: Rig) -> None:
     pause = r"/this console was suspended for ([5-9]|\d\d) s/"
     pause_s = int(window.until(f"return document.querySelector('#marks').textContent.match({pause})?.[1]"))
     assert pause_s < time.monotonic() - began_s + 1.5
-    assert float(window.run("return document.querySelector('#longest .figure').textContent").split()[0]) < 4
+    assert float(window.run("return document.querySelector('#pause .figure').textContent").split()[0]) < 4
+
+
+def _check_failover(window: Browser, rig: Rig) -> None:
+    """Regression: the tile kept an old, long pause, and hid the next one."""
+    for pause_s, figure in ((54.0, "54 s"), (0.13, "0.13 s")):
+        rig.replicas.view = {**rig.replicas.view, "failover": {"pause_s": pause_s, "ended_ms": 0}}
+        window.until(f"return document.querySelector('#pause .figure').textContent === '{figure}'")
+    assert window.run("return document.querySelector('#pause dt').textContent") == "Pause at the last fail-over"
 
 
 def _check_links(window: Browser, machine: FakeMachine) -> None:
@@ -302,6 +367,8 @@ def _check_phone(window: Browser) -> None:
     metrics = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
     window.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})
     assert window.until("return innerWidth === 360 && document.documentElement.scrollWidth") == 360
+    cut_off = "[...document.querySelectorAll('.objects .scroll')].filter((one) => one.scrollWidth > one.clientWidth)"
+    assert window.run(f"return {cut_off}.map((one) => one.innerText)") == []
 
 
 def _check_secret(window: Browser, rig: Rig) -> None:

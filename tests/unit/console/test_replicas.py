@@ -103,3 +103,17 @@ def test_learners_do_not_count_for_the_majority_and_unknown_members_go_by_their_
     assert replicas_view({}, [*MEMBERS, *learners], newest_before=0)["needed"] == 2
     found = replicas_view({"h1:1": None, "h2:1": None, "h3:1": None}, [], newest_before=0)
     assert ([row["name"] for row in found["rows"]], found["needed"]) == (["h1:1", "h2:1", "h3:1"], 2)
+
+
+async def test_a_stopped_process_neither_answers_nor_leads_before_the_next_look() -> None:
+    """Regression: the page showed a replica as the leader, and as stopped."""
+    cluster = Cluster(ManualClock())
+    cluster.answers = {f"h{n}:1": said(f"r{n}", "r1") for n in (1, 2, 3)}
+    for answer in cluster.answers.values():
+        answer.members.extend(MEMBERS)
+    await cluster._look()
+    cluster.exclude({"r1"})
+    assert (cluster.view["leader"], cluster.view["answering"], cluster.view["rows"][0]["role"]) == (None, 2, "")
+    assert [answer.status is None for answer in cluster.latest] == [True, False, False]
+    cluster.exclude(set())
+    assert cluster.view["leader"] == "r1"

@@ -16,6 +16,7 @@ from controlplane.console.server import ConsoleServer
 from controlplane.diagnosis.finding import ClusterFinding
 from tests.unit.console.rig import MARKUP, FakeMachine, Rig, console, crashing, event, pod
 from tests.unit.controllers.objects import node
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -187,6 +188,8 @@ async def test_a_pod_shows_its_containers_events_and_logs_of_the_previous_one_to
 ) -> None:
     rig.api.put(crashing("web-1", "node-1"))
     rig.api.put(event("e1", "back-off restarting"))
+    with rig.live.watched():
+        await eventually(lambda: not rig.live.sections()["access"]["loading"])
     async with web.get(rig.at("pod?namespace=default&name=web-1"), headers=rig.headers) as answer:
         found = await answer.json()
     (container,) = found["containers"]
@@ -195,7 +198,7 @@ async def test_a_pod_shows_its_containers_events_and_logs_of_the_previous_one_to
     assert [log["text"] for log in container["logs"]] == [f"app {MARKUP}\n", f"app before {MARKUP}\n"]
     assert [one["message"] for one in found["events"]] == ["back-off restarting"]
     async with web.get(rig.at("pod?namespace=default&name=gone"), headers=rig.headers) as answer:
-        assert (answer.status, await answer.text()) == (409, 'Pod "gone" not found')
+        assert (answer.status, await answer.text()) == (409, "the pod no longer exists, or you may not read it")
     async with web.get(rig.at("pod?namespace=default&name=web-1")) as answer:
         assert answer.status == 401
 

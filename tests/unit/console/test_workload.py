@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
+from controlplane.console.log_text import plain_log
 from controlplane.console.problems import WorkloadProblems, problems_view
-from controlplane.console.workload import EVERYTHING, Selection, workload_view
+from controlplane.console.workload import EVERYTHING, JudgedObjects, Selection, workload_view
 from tests.unit.console.rig import crashing, event, pod, service
 from tests.unit.controllers.objects import node
 
@@ -162,3 +165,38 @@ def test_of_everything_there_is_a_limit_and_the_rest_is_counted() -> None:
     pods = next(row["pods"] for row in found["nodes"]["rows"] if row["name"] == "node-1")
     assert (len(pods["rows"]), pods["more"], found["nodes"]["pods"]) == (60, 940, 1_000)
     assert len(found["events"]) == 40
+
+
+@pytest.mark.parametrize(
+    ("search", "names"),
+    [
+        ("ready", "good"),
+        ("Not Ready", "crashes lost slow"),
+        ("node is down", "lost"),
+        ("failing", "crashes lost slow"),
+        ("backoff", "crashes"),
+        ("running", "good lost slow"),
+    ],
+)
+def test_the_search_finds_pods_by_the_words_on_their_cards(search: str, names: str) -> None:
+    pods = pod("good", "m1"), pod("slow", "m1", ready=False), crashing("crashes", "m1"), pod("lost", "m2")
+
+    class Objects:
+        def list(self, kind: type[Any]) -> list[Any]:
+            return [one for one in (node("m1"), node("m2", ready=False), *pods) if isinstance(one, kind)]
+
+    nodes = workload_view(Objects(), Selection(search=search), JudgedObjects.of(Objects(), NOW_S * 1000))["nodes"]
+    found = sorted(one["name"] for row in nodes["rows"] for one in row["pods"]["rows"])
+    assert found == [f"default/{name}" for name in names.split()]
+
+
+def test_the_search_for_ready_finds_no_node_or_service_that_is_not_ready() -> None:
+    objects = node("m1"), node("m2", ready=False), *service("web", "web-1"), *service("db")
+    found = view(*objects, selection=Selection(search="ready"))
+    assert [row["name"] for part in ("nodes", "services") for row in found[part]["rows"]] == ["m1", "default/web"]
+    assert [row["name"] for row in view(*objects, selection=Selection(search="not ready"))["nodes"]["rows"]] == ["m2"]
+
+
+def test_a_log_loses_its_terminal_commands_and_shows_other_control_characters() -> None:
+    log = "\x1b[38;5;9mred\x1b(B\x1b[m \x1b]8;;file:a\x1b\\link\x1b]8;;\x07\t1%\r\x1b[2K2%\r\n\x00\x1b"
+    assert plain_log(log) == "red link\t1%\n2%\n\\x00\\x1b"
