@@ -41,7 +41,7 @@ from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.scale import scaled
 from controlplane.api.stored.changes import ObjectEvent
 from controlplane.api.stored.listing import Page
-from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
+from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id, kv_errors
 from controlplane.api.stored.selector_index import SelectorIndexes
 from controlplane.api.stored.storage import drop_mistyped_fields
 from controlplane.api.stored.watching import Watches
@@ -59,9 +59,11 @@ from controlplane.kube.errors import (
     bad_request,
 )
 from controlplane.kube.users import Attributes
+from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
+from controlplane.store.restores import RESTORES_KEY, decode_restores
 
 __all__ = ["ApiServer"]
 
@@ -245,6 +247,13 @@ class ApiServer:
         kind = self.served_kinds.of_resource(request.resource)
         watch = self._watches.open(kind, request, listed, may_omit=may_omit)
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
+
+    async def restores(self, request: api_pb2.RestoresRequest) -> api_pb2.RestoresResponse:
+        """The restores of the store. The read is linearizable."""
+        with kv_errors():
+            found = (await self._kv.range(RangeRequest(key=RESTORES_KEY))).kvs
+        record = decode_restores(found[0] if found else None)
+        return api_pb2.RestoresResponse(count=record.number, revision=record.revision)
 
     async def kinds(self, request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
         """The kinds that this replica serves."""

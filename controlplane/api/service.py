@@ -156,6 +156,7 @@ class ResourceService:
             "Get": _Call(pb.GetRequest, api.stored, "GET", writes=False),
             "List": _Call(pb.ListRequest, api.unchecked_page, "LIST", writes=False, one=False),
             "Kinds": _Call(pb.KindsRequest, api.kinds, "GET", writes=False),
+            "Restores": _Call(pb.RestoresRequest, api.restores, "GET", writes=False),
             "Create": _Call(pb.CreateRequest, api.created, "POST"),
             "Update": _Call(pb.UpdateRequest, api.updated, "PUT"),
             "UpdateStatus": _Call(pb.UpdateRequest, api.status_updated, "PUT", "status"),
@@ -227,6 +228,8 @@ class ResourceService:
     def _asked(self, request: Request, path: str, message: Any) -> Iterable[Attributes]:
         """Return the operations that roles must allow. For an HTTP request, this is the operation in its URL, even if
         other calls execute the request."""
+        if isinstance(message, api_pb2.RestoresRequest):  # every authenticated caller may read the count
+            return ()
         return (request.operation,) if request.operation.verb else self._api.access.attributes(path, message)
 
     def _kind_of(self, message: Any, resource: str = "") -> Kind | None:

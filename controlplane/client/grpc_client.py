@@ -88,6 +88,11 @@ class GrpcClient(TypedClient):
         answers."""
         return (await self._remote.kinds(api_pb2.KindsRequest())).kinds
 
+    async def restores(self) -> api_pb2.RestoresResponse:
+        """Return the ``count`` of restores of the whole store, and the ``revision`` below which all versions from
+        before the last one are. Raises UnavailableError if no replica answers."""
+        return await self._remote.restores(api_pb2.RestoresRequest())
+
     async def get_for_pod(
         self, resource: str, namespace: str, name: str, *, for_pod: str, serializable: bool = False
     ) -> api_pb2.Object:
@@ -192,6 +197,9 @@ class _RemoteCalls:
 
     async def kinds(self, request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
         return await self._call("Kinds", lambda stub: stub.Kinds, request)
+
+    async def restores(self, request: api_pb2.RestoresRequest) -> api_pb2.RestoresResponse:
+        return await self._call("Restores", lambda stub: stub.Restores, request)
 
     @asynccontextmanager
     async def watch(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[api_pb2.WatchEvent]]:

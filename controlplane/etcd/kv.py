@@ -8,6 +8,7 @@ when the read began, and then reads the store.
 - Nothing in this module writes to the store. Every change is one proposal, and the store changes when the log is
   applied.
 - A write that may have been applied fails with ``unknown_outcome=True``, and only such a write does.
+- A header has the term of the last applied entry, as in etcd. Clients such as Patroni recognize a stale replica by it.
 - A caller's permission to read is checked in the same turn of the event loop as the read. The permission to write is
   checked where the write is applied. A request without a ``caller`` comes from the control plane itself, which has all
   permissions.
@@ -59,6 +60,7 @@ from controlplane.store.errors import (
 )
 from controlplane.store.kv import Freeze, PatientCaller
 from controlplane.store.leases import LEASE_BYTES, in_order
+from controlplane.store.restores import RESTORES_KEY, Restores
 from controlplane.store.store import Store
 from controlplane.store.txn import (
     Scan,
@@ -362,7 +364,7 @@ class LocalKV:
         """Return the response in a serialized Reply, with a complete header, because the store knows only the revision.
         The bytes are joined by hand, because every write needs this, and protobuf messages take twice as long (9 µs
         instead of 5)."""
-        term = self._raft.term
+        term = self._store.applied_term
         if term != self._header_term:
             header = self.header()
             self._header_start = rpc_pb2.ResponseHeader(
@@ -502,8 +504,9 @@ class LocalKV:
         user = await self._may_read(is_serializable(request), timeout_ms, caller)
         if user is not None:
             check_txn_permissions(self._store.auth, self._store.leases, user, request)
+        header = self.header()  # the store may change during a long read
         answer = await finish_txn(self._store.read_txn(request))
-        self._stamp(answer.header)
+        answer.header.CopyFrom(header)
         return answer
 
     async def compact(
@@ -604,7 +607,7 @@ class LocalKV:
         """
         check_range(request)
         user = await self._may_read(request.serializable, timeout_ms, caller)
-        if user is not None:
+        if user is not None and (request.key != RESTORES_KEY or request.range_end):  # every user may read that key
             check_read(self._store.auth, user, request.key, request.range_end)
         scan = self._store.scan(request)
         if scan is None:
@@ -664,9 +667,17 @@ class LocalKV:
         return self._store.size_bytes
 
     @property
-    def term(self) -> int:
-        """The newest term that this replica knows."""
-        return self._raft.term
+    def applied_term(self) -> int:
+        return self._store.applied_term
+
+    @property
+    def restores(self) -> Restores:
+        return self._store.restores
+
+    def is_rewound(self, lease_id: int) -> bool:
+        """Whether a restore may have changed the keys of this lease."""
+        lease = self._store.leases.get(lease_id)
+        return lease is not None and lease.is_rewound
 
     def header(self, revision: int = 0) -> rpc_pb2.ResponseHeader:
         """A header for a response made now. ``revision`` 0 means the present revision."""
@@ -680,7 +691,7 @@ class LocalKV:
             status = self._raft.status()
             self._identity = (status.cluster_id, status.member_id)
         header.cluster_id, header.member_id = self._identity
-        header.raft_term = self._raft.term
+        header.raft_term = self._store.applied_term
 
     # -- leases
 
@@ -716,8 +727,7 @@ class LocalKV:
     async def lease_keep_alive(
         self, request: rpc_pb2.LeaseKeepAliveRequest, *, timeout_ms: int | None = None, caller: Caller | None = None
     ) -> rpc_pb2.LeaseKeepAliveResponse:
-        """Renew a lease. TTL 0 in the answer means that the lease does not exist. The header's revision is from before
-        the renewal."""
+        """Renew a lease. TTL 0 in the answer means that the lease has ended. The header is from before the renewal."""
         if caller is not None and (user := await caller.user()) is not None:
             store = self._store
             await call_cooperatively(
@@ -733,12 +743,13 @@ class LocalKV:
         """Return a lease's remaining time. TTL -1 in the answer means that the lease does not exist."""
         timeout_ms = timeout_ms or self._default_timeout_ms
         await self.barrier(timeout_ms)
-        lease = self._store.leases.get(request.ID)
-        ttl_s = -1 if lease is None else await self.lessor.time_to_live(request.ID, timeout_ms=timeout_ms)
+        exists = request.ID in self._store.leases
+        ttl_s = await self.lessor.time_to_live(request.ID, timeout_ms=timeout_ms) if exists else -1
         user = None if caller is None else await caller.user()
         while request.keys and self._store.is_mid_entry:  # a lease may have lost a part of its keys
             await self._raft.read_barrier(timeout_ms=timeout_ms)
-        response = rpc_pb2.LeaseTimeToLiveResponse(header=self.header(), ID=request.ID, TTL=ttl_s)
+        lease = self._store.leases.get(request.ID)  # it may have ended or been restored meanwhile
+        response = rpc_pb2.LeaseTimeToLiveResponse(header=self.header(), ID=request.ID, TTL=ttl_s if lease else -1)
         if lease is not None and ttl_s >= 0:
             response.grantedTTL = lease.ttl_s
             if request.keys:

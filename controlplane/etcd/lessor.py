@@ -15,6 +15,7 @@ other replicas.
   committed entry that is not applied yet may revoke its lease, because a faster replica may have applied that entry.
 - After the leader's process was suspended, or has applied one entry for long, it waits for renewals before it lets any
   lease expire.
+- A lease that a restore has rewound (``store.leases``) is not renewed. Its holder is told that it has ended.
 - An expiry is a command in the log that contains the leader's term. The store ignores the command of a deposed leader.
 
 Without renewals, a lease may live longer than its TTL after changes of leader. Checkpoints (etcd's LeaseCheckpoint)
@@ -153,7 +154,7 @@ class Lessor:
     # -- requests from the services, on any replica -------------------------------------------------------------
 
     async def keep_alive(self, lease_id: int, *, timeout_ms: int) -> int:
-        """Renew a lease. Returns its TTL in seconds, or 0 if the lease does not exist.
+        """Renew a lease. Returns its TTL in seconds, or 0 if the lease does not exist or is rewound.
 
         Raises:
             StatusError: Unavailable, if no leader confirmed it in time.
@@ -247,7 +248,7 @@ class Lessor:
         ttls_s = {
             lease_id: lease.ttl_s
             for lease_id in ids
-            if (lease := self._leases.get(lease_id)) is not None
+            if (lease := self._renewable(lease_id)) is not None
             and not (lease.remaining_ttl_s or lease_id in timers.lowering or lease_id in timers.expiring)
         }
         if ttls_s:
@@ -282,7 +283,7 @@ class Lessor:
         """Restart the timers of these leases. Leases that have ended, or may be ending, are removed from ``ttls_s``."""
         now_s = self._clock.monotonic()
         for lease_id, ttl_s in list(ttls_s.items()):
-            if lease_id in timers.deadlines_s and lease_id not in timers.revoking and lease_id not in timers.expiring:
+            if self._renewable(lease_id) and lease_id not in timers.revoking and lease_id not in timers.expiring:
                 timers.deadlines_s[lease_id] = now_s + ttl_s
             else:
                 del ttls_s[lease_id]
@@ -301,10 +302,10 @@ class Lessor:
             await asyncio.wait([expiring], timeout=_EXPIRY_TIMEOUT_MS / 1000)
             if lease_id in timers.expiring:
                 raise StatusError(Code.UNAVAILABLE, "etcdserver: request timed out")
-        if self._leases.get(lease_id) is None:
+        if self._renewable(lease_id) is None:
             # The lease is either not applied here yet, or does not exist any more. Only a confirmed leader can tell.
             timers = await self._confirmed_timers()
-        lease = self._leases.get(lease_id)
+        lease = self._renewable(lease_id)
         if lease is None or lease_id not in timers.deadlines_s:
             return 0
         timers.deadlines_s[lease_id] = self._clock.monotonic() + lease.ttl_s
@@ -313,11 +314,15 @@ class Lessor:
             await self._checkpoint(timers, [rpc_pb2.LeaseCheckpoint(ID=lease_id, remaining_TTL=0)])
         if await self._confirmed_timers() is not timers:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: leader changed")
-        if lease_id not in timers.deadlines_s:
-            return 0  # the lease was revoked meanwhile
+        if self._renewable(lease_id) is None:
+            return 0  # the lease was revoked or rewound meanwhile
         timers.deadlines_s[lease_id] = self._clock.monotonic() + lease.ttl_s
         metrics.LEASE_RENEWED.inc()
         return lease.ttl_s
+
+    def _renewable(self, lease_id: int) -> Lease | None:
+        lease = self._leases.get(lease_id)
+        return None if lease is None or lease.is_rewound else lease
 
     def _leading(self) -> _Timers:
         if self._timers is None:

@@ -102,7 +102,9 @@ async def _responses(
         try:
             batch = watcher.poll(_EVENTS_PER_RESPONSE, _BYTES_PER_RESPONSE)
         except CompactedError as error:
-            yield rpc_pb2.WatchResponse(header=header(0), canceled=True, compact_revision=error.compact_revision)
+            yield rpc_pb2.WatchResponse(
+                header=header(0), canceled=True, compact_revision=error.compact_revision, cancel_reason=error.reason
+            )
             return
         if isinstance(batch, LargeRevision):
             yield await _whole(batch, header(watcher.progress), clock)

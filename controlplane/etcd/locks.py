@@ -7,6 +7,9 @@ deletion of the key just before its own, so a release wakes only one waiter. Cli
 
 All data are in the store. So any replica can serve any call, and the loss of a replica loses no lock. Each request runs
 in the caller's name, with the caller's permissions.
+
+A restore rewinds the queue. A contender keeps waiting only if its key is unchanged. Otherwise its call fails, and its
+key is removed: with a place that it had given up, it could overtake a holder that knows nothing of the restore.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.etcd.calls import Authorizer, Caller, Context, request_id_of
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import kv_pb2, rpc_pb2, v3election_pb2, v3election_pb2_grpc, v3lock_pb2, v3lock_pb2_grpc
+from controlplane.store.errors import lease_not_found
 from controlplane.store.keyspace import prefix_end
 
 _log = logging.getLogger("quarterdeck.etcd")
@@ -103,7 +107,7 @@ class ElectionService(v3election_pb2_grpc.ElectionServicer):
         """Yield the leader now, and again after each change of the leader or of its proclaimed value."""
         contest = _Contest(self._kv, self._caller(context), request.name)
         last: tuple[bytes, int] | None = None
-        while True:  # the loop starts again if a compaction ends the watch
+        while True:  # the loop starts again if a compaction or a restore ends the watch
             header, leader = await contest.leader()
             if leader is not None and (leader.key, leader.mod_revision) != last:
                 last = (leader.key, leader.mod_revision)
@@ -144,35 +148,46 @@ class _Contenders:
     async def acquire(
         self, caller: Caller, name: bytes, lease: int, value: bytes, request_id: bytes
     ) -> tuple[rpc_pb2.ResponseHeader, bytes, int, int]:
-        """Wait until the caller's key is first. Returns header, key, create revision and lease."""
+        """Wait until the caller's key is first. Returns header, key, create revision and lease.
+
+        Raises:
+            StatusError: NotFound, if the key was deleted. Aborted, if a restore has changed it. Also the errors of a
+                write.
+        """
         own_lease = lease == 0
         if own_lease:
             lease = (await self._kv.lease_grant(rpc_pb2.LeaseGrantRequest(TTL=_SESSION_TTL_S), caller=caller)).ID
         contest = _Contest(self._kv, caller, name)
         key = contest.key_of(lease)
         renewing = asyncio.create_task(self._renew(caller, lease)) if own_lease else None
+        remover: Caller | None = caller
         try:
             entered = await contest.enter(lease, value, request_id)
-            if entered.succeeded:
-                revision = entered.header.revision
-            else:
-                known = entered.responses[0].response_range.kvs[0]
-                revision = known.create_revision
-                if known.value != value:
-                    await self._kv.put(rpc_pb2.PutRequest(key=key, value=value, lease=lease), caller=caller)
-            header = await contest.wait_for_turn(revision)
-            mine = await self._kv.range(rpc_pb2.RangeRequest(key=key), caller=caller)
-            if not mine.kvs or mine.kvs[0].create_revision != revision:
-                raise StatusError(Code.NOT_FOUND, "etcdserver: requested lease not found")
-        except BaseException:
+            remover = None  # the caller may write this key, but a restore makes its token invalid
+            revision = await self._take_place(caller, entered, rpc_pb2.PutRequest(key=key, value=value, lease=lease))
+            header = await contest.wait_for_turn(key, revision, entered.header.revision)
+        except BaseException as error:
             # The caller is gone or must not keep its place, so remove its key. This also happens if this task is being
             # cancelled.
-            self._leave(caller, key, lease if own_lease else 0)
+            leaving = self._leave(remover, key, lease if own_lease else 0)
+            if isinstance(error, StatusError) and error.code is not Code.UNAVAILABLE:
+                await asyncio.wait([leaving])  # or the removal might hit the key of the caller's next attempt
             raise
         finally:
             if renewing is not None:
                 renewing.cancel()
         return header, key, revision, lease
+
+    async def _take_place(self, caller: Caller, entered: rpc_pb2.TxnResponse, put: rpc_pb2.PutRequest) -> int:
+        """Return the create revision of the caller's key. A key that existed before gets the new value."""
+        if entered.succeeded:
+            return entered.header.revision
+        known = entered.responses[0].response_range.kvs[0]
+        if self._kv.is_rewound(put.lease) and (reason := self._kv.restores.reason_after(known.create_revision)):
+            raise _lost_place(reason)
+        if known.value != put.value:
+            await self._kv.put(put, caller=caller)
+        return known.create_revision
 
     async def _renew(self, caller: Caller, lease: int) -> None:
         while True:
@@ -182,12 +197,13 @@ class _Contenders:
             except StatusError as error:
                 _log.warning("event=session_renewal_failed lease=%x error=%s", lease, error.message)
 
-    def _leave(self, caller: Caller, key: bytes, own_lease: int) -> None:
+    def _leave(self, caller: Caller | None, key: bytes, own_lease: int) -> asyncio.Task[None]:
         task = asyncio.create_task(self._delete(caller, key, own_lease))
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
+        return task
 
-    async def _delete(self, caller: Caller, key: bytes, own_lease: int) -> None:
+    async def _delete(self, caller: Caller | None, key: bytes, own_lease: int) -> None:
         try:
             if own_lease:
                 await self._kv.lease_revoke(rpc_pb2.LeaseRevokeRequest(ID=own_lease), caller=caller)
@@ -220,23 +236,29 @@ class _Contest:
         )
         return await self._kv.txn(txn, request_id=request_id, caller=self._caller)
 
-    async def wait_for_turn(self, revision: int) -> rpc_pb2.ResponseHeader:
-        """Return when no key with a lower create revision is left."""
+    async def wait_for_turn(self, key: bytes, create_revision: int, entered_at: int) -> rpc_pb2.ResponseHeader:
+        """Return when no key with a lower create revision is left. Raise StatusError if the key has lost the place that
+        it had at the revision ``entered_at``."""
+        before = rpc_pb2.RangeRequest(
+            key=self._prefix,
+            range_end=prefix_end(self._prefix),
+            max_create_revision=create_revision - 1,
+            sort_order=rpc_pb2.RangeRequest.DESCEND,
+            sort_target=rpc_pb2.RangeRequest.CREATE,
+            limit=1,
+        )
+        read = rpc_pb2.TxnRequest(
+            compare=[_create_revision_is(key, create_revision)], success=[rpc_pb2.RequestOp(request_range=before)]
+        )
         while True:
-            before = await self._kv.range(
-                rpc_pb2.RangeRequest(
-                    key=self._prefix,
-                    range_end=prefix_end(self._prefix),
-                    max_create_revision=revision - 1,
-                    sort_order=rpc_pb2.RangeRequest.DESCEND,
-                    sort_target=rpc_pb2.RangeRequest.CREATE,
-                    limit=1,
-                ),
-                caller=self._caller,
-            )
-            if not before.kvs:
-                return before.header
-            await self._wait_for_delete(before.kvs[0].key, before.header.revision + 1)
+            answer = await self._kv.txn(read, caller=self._caller)
+            if not answer.succeeded:
+                reason = self._kv.restores.reason_after(entered_at)
+                raise _lost_place(reason) if reason else lease_not_found()
+            ahead = answer.responses[0].response_range.kvs
+            if not ahead:
+                return answer.header
+            await self._wait_for_delete(ahead[0].key, answer.header.revision + 1)
 
     async def _wait_for_delete(self, key: bytes, from_revision: int) -> None:
         request = rpc_pb2.WatchCreateRequest(
@@ -244,7 +266,7 @@ class _Contest:
         )
         async with self._kv.watch(request, caller=self._caller) as responses:
             async for response in responses:
-                # ``canceled`` means that the revision was compacted. The caller reads the keys again.
+                # ``canceled`` means a compaction or a restore. The caller reads the keys again.
                 if response.events or response.canceled:
                     return
 
@@ -269,6 +291,10 @@ class _Contest:
         async with self._kv.watch(request, caller=self._caller) as responses:
             async for response in responses:
                 yield response
+
+
+def _lost_place(reason: str) -> StatusError:
+    return StatusError(Code.ABORTED, f"{reason}: this call has lost its place in the queue; call again")
 
 
 def _leader_key(leader: v3election_pb2.LeaderKey) -> v3election_pb2.LeaderKey:

@@ -15,6 +15,8 @@ no task for a single watch. Guarantees for clients:
   (etcd checks the permission only when a watch is created.)
 - The watch has received everything up to the header revision of each response, so a client may resume after that
   revision.
+- A restore ends every watch like a compaction, but with a ``cancel_reason``. A stream that can get no further watch
+  then fails, as it would at a restore of etcd. Patroni 3 ignores ``canceled``, and would keep its cache for ever.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, wake_in_turn
-from controlplane.base.errors import StatusError
+from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import REQUEST_BYTES_MAX, WATCH_BUFFER_EVENTS_MAX, WATCHERS_MAX
 from controlplane.base.rand import Rand
 from controlplane.etcd import metrics
@@ -67,7 +69,7 @@ class SharedResponses:
 
     def of(self, watch_id: int, revision: int, event: kv_pb2.Event) -> rpc_pb2.WatchResponse:
         """The response for an event. It is shared and must not be changed."""
-        key = (watch_id, revision, self._kv.term, id(event))
+        key = (watch_id, revision, self._kv.applied_term, id(event))
         known = self._known.get(key)
         if known is not None:
             return known[1]
@@ -181,6 +183,9 @@ class _Stream:
         #: ordered set.
         self._ready: dict[int, _Watch] = {}
         self._progress_asked = False
+        self._is_half_closed = False
+        #: The reason with which a restore has ended a watch of this stream.
+        self._restored = ""
         self._responses = responses
         self._sleeper: asyncio.Future[None] | None = None
 
@@ -200,6 +205,8 @@ class _Stream:
             while len(self._answers) >= _ANSWERS_MAX:
                 self._answers_low.clear()
                 await self._answers_low.wait()
+        self._is_half_closed = True
+        self._wake()
 
     async def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:
         key = request.key = request.key or b"\x00"
@@ -342,6 +349,8 @@ class _Stream:
         loop = asyncio.get_running_loop()
         while True:
             if not (self._answers or self._ready or self._progress_asked):
+                if self._restored and self._is_half_closed and not self._watches:
+                    raise StatusError(Code.ABORTED, self._restored)
                 self._sleeper = loop.create_future()
                 await self._sleeper
             served = 0
@@ -376,6 +385,7 @@ class _Stream:
             batch = watch.watcher.poll(WATCH_BUFFER_EVENTS_MAX, REQUEST_BYTES_MAX)
         except CompactedError as error:
             self._forget(watch.id)
+            self._restored = error.reason
             header = self._kv.header()
             header.revision = 0  # as in etcd: this answer does not say how far the watch has read
             await self._context.write(
@@ -384,6 +394,7 @@ class _Stream:
                     watch_id=watch.id,
                     canceled=True,
                     compact_revision=error.compact_revision,
+                    cancel_reason=error.reason,
                 )
             )
             return

@@ -55,7 +55,8 @@ class Continuity:
     Args:
         last_change: returns the newest version or tombstone that the replica has seen.
         reopen: called if the offset has changed.
-        repair: returns the writes that a restored etcd needs before any replica uses it, given its old offset.
+        repair: returns the writes that a restored etcd needs before any replica uses it, given its old and its
+            new offset.
         signs_of_service: returns the files outside the data directory which show that the cluster with an id has
             served. Raises ConfigError.
     """
@@ -67,7 +68,7 @@ class Continuity:
         rand: Rand,
         last_change: Callable[[], KeyValue | None],
         reopen: Callable[[StoreChangedError], None],
-        repair: Callable[[RawCall, int], Awaitable[Sequence[e.RequestOp]]] | None = None,
+        repair: Callable[[RawCall, int, int], Awaitable[Sequence[e.RequestOp]]] | None = None,
         signs_of_service: Callable[[int], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
         self._signs_of_service = signs_of_service
@@ -102,12 +103,13 @@ class Continuity:
                 raise self._refusal("this etcd holds another cluster: check its address. To join that cluster")
             revision, etcd_id = answer.header.revision + record.revision_offset, answer.header.cluster_id
             is_restored = revision < seen or etcd_id != record.etcd_id or await self._has_lost(call, change, record)
-            repairs = await self._repair(call, record.revision_offset) if is_restored and self._repair else ()
+            offset = max(seen, revision) + RESTORE_REVISIONS
+            repairs = await self._repair(call, record.revision_offset, offset) if is_restored and self._repair else ()
             if is_restored:
                 _log.error(
                     "event=etcd_restored revision=%d seen=%d: writes after its snapshot are lost", revision, seen
                 )
-                record.revision_offset = max(seen, revision) + RESTORE_REVISIONS
+                record.revision_offset = offset
                 # With new replicas, this may be a copy, which must not take the original's backups and addresses.
                 record.first_cluster_id, record.cluster_id = _first_id_of(record), self._cluster_id or etcd_id
                 record.etcd_id = etcd_id

@@ -18,13 +18,14 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.etcd.kv import finish_scan, finish_txn, is_serializable
 from controlplane.etcd.local_watch import watch_keyspace
 from controlplane.external.bursts import WriteBursts
-from controlplane.external.keys import has_own_ends, is_own, is_own_txn
+from controlplane.external.keys import TERM_KEY, has_own_ends, is_own, is_own_txn
 from controlplane.external.kv import DEFAULT_TIMEOUT_MS, RemoteKV
 from controlplane.external.mirror import Mirror
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.raft.spacing import runnable_s
 from controlplane.store.keyspace import key_range
 from controlplane.store.kv import Freeze, PatientCaller
+from controlplane.store.restores import restores_in
 from controlplane.store.txn import Scan, check_range, check_txn, is_large_range, is_read_only, read_txn, run_range
 
 ResponseT = TypeVar("ResponseT", bound=Any)
@@ -65,6 +66,12 @@ class MirroredKV:
     @property
     def revision(self) -> int:
         return max(self._mirror.revision, self._floor)
+
+    @property
+    def term(self) -> int:
+        """The newest term of leadership that the mirror has."""
+        counted = self._mirror.keyspace.get(TERM_KEY, self._mirror.revision)
+        return 0 if counted is None else counted.version
 
     # -- reads
 
@@ -162,6 +169,8 @@ class MirroredKV:
                 async with self._remote.watch(rest, starts_early=True) as responses:
                     async for response in responses:
                         self._floor = max(self._floor, response.header.revision)
+                        if response.compact_revision:
+                            response.cancel_reason = restores_in(mirror.keyspace).reason_after(rest.start_revision)
                         yield response
                         if response.canceled:
                             return

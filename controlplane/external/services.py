@@ -152,8 +152,11 @@ class EtcdServices(_Refusing):
         raise StatusError(Code.NOT_FOUND, "etcdserver: member not found")
 
     def _stamped(self, response: ResponseT) -> ResponseT:
-        status, header = self._group.status(), response.header
-        header.cluster_id, header.member_id, header.raft_term = status.cluster_id, status.member_id, status.term
+        status = self._group.status()
+        header = response.header
+        header.cluster_id = status.cluster_id
+        header.member_id = status.member_id
+        header.raft_term = self._kv.term
         header.revision = header.revision or self._kv.revision
         return response
 

@@ -3,7 +3,8 @@ packages below it."""
 
 from __future__ import annotations
 
-from controlplane.recovery.restore import Restored
+from controlplane.recovery.restore import Restored, plan_of, restore_live
 from controlplane.recovery.snapshot_file import contents, verify
+from controlplane.store.restores import RESTORES_KEY
 
-__all__ = ["Restored", "contents", "verify"]
+__all__ = ["RESTORES_KEY", "Restored", "contents", "plan_of", "restore_live", "verify"]

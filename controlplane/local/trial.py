@@ -35,7 +35,7 @@ from controlplane.recovery.point_in_time import restore_state
 from controlplane.recovery.repository import Repository
 from controlplane.recovery.restore import restore_member
 from controlplane.recovery.snapshot_file import contents
-from controlplane.store.key_classes import BACKUP_SETTINGS, fact_of
+from controlplane.store.key_classes import BACKUP_SETTINGS, RESTORES, fact_of
 from controlplane.transport.tls import Reloader
 
 _NAME: Final = "trial"
@@ -86,9 +86,9 @@ async def _serve_and_compare(snapshot: Path, scratch: Path, encryption: str) -> 
 
 
 def _may_differ(key: bytes, served: Mapping[bytes, int]) -> bool:
-    """A restore ties the settings of backups to the old cluster, and drops the keys that would mislead."""
+    """A restore counts itself, ties the settings of backups to the old cluster, and drops keys that would mislead."""
     fact = fact_of(key)
-    return fact is BACKUP_SETTINGS if key in served else fact is not None and fact.is_dropped
+    return fact in (BACKUP_SETTINGS, RESTORES) if key in served else fact is not None and fact.is_dropped
 
 
 async def _served(client: EtcdClient, replica: TetheredProgram, revision: int) -> dict[bytes, int] | None:

@@ -77,6 +77,8 @@ def carry_over(
                 del result.keys[key]
             result.keys |= saved.only(facts.API_ADDRESS, facts.ADDRESSES)
             kept_annotations.remove(ADDRESSES_ANNOTATION)
+    if saved.restores.number > present.restores.number:
+        result.keys |= saved.only(facts.RESTORES)
     _note_former_lineage(result, theirs)
     _restore_namespace(result, theirs, kept_annotations)
     auth = _auth(present.auth, saved.auth, with_settings=with_settings)

@@ -11,16 +11,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.store.auth import Auth, dump_auth
 from controlplane.store.key_classes import STORED_FACTS, KeyClass, StoredFact, fact_of
 from controlplane.store.keyspace import Keyspace, key_range, prefix_end
 from controlplane.store.leases import Lease
+from controlplane.store.restores import RESTORES_KEY, Restores, decode_restores, restores_in
 from controlplane.store.snapshot import SnapshotState, load, version_of
 from controlplane.store.wire import kv_bytes
 
-__all__ = ["DROPPED", "KEPT", "Installation", "keys_in", "with_installation"]
+__all__ = ["DROPPED", "KEPT", "Installation", "count_restore", "keys_in", "with_installation"]
 
 KEPT = tuple(fact for fact in STORED_FACTS if fact.key_class is KeyClass.INSTALLATION)
 DROPPED = tuple(fact for fact in STORED_FACTS if fact.is_dropped)
@@ -65,6 +67,10 @@ class Installation:
         """Read a plain snapshot file. Blocks. Raises ConfigError and CorruptStateError."""
         return cls.of(load(read_snapshot_file(snapshot)[1]))
 
+    @property
+    def restores(self) -> Restores:
+        return decode_restores(self.keys.get(RESTORES_KEY))
+
     def only(self, *facts: StoredFact) -> dict[bytes, KeyValue]:
         return {key: kv for key, kv in self.keys.items() if fact_of(key) in facts}
 
@@ -99,6 +105,17 @@ def with_installation(state: SnapshotState, installation: Installation) -> Snaps
     keyspace.move_to(revision)
     state.header.revision = state.header.compact_revision = revision
     return state._replace(auth=installation.auth)
+
+
+def count_restore(state: SnapshotState) -> None:
+    """Raise the count of restores in a loaded state, after it has got its installation."""
+    keyspace = state.keyspace
+    revision = keyspace.revision
+    record = Restores(restores_in(keyspace).number + 1, revision + RESTORE_REVISIONS)
+    if keyspace.get(RESTORES_KEY) is not None and (lease := state.leases.get(keyspace.unload_key(RESTORES_KEY).lease)):
+        lease.detach(RESTORES_KEY)
+    kv = KeyValue(key=RESTORES_KEY, value=record.encode(), version=1, create_revision=revision, mod_revision=revision)
+    keyspace.load_key(*version_of(kv.SerializeToString(), 0))
 
 
 def _content(kv: KeyValue) -> tuple[bytes, int]:

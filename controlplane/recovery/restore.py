@@ -11,6 +11,7 @@ file is verified before anything changes. There are two kinds of restore:
 
 In both cases, keys keep their revisions. The cluster continues at a revision far above any revision that clients may
 have seen. All earlier revisions count as compacted, so clients that watched or cached the lost state must list again.
+The record in ``store.restores`` tells them why.
 
 The installation is not rewound; see ``installation``. To put back only a namespace or single objects, use the
 ordinary API (``objects``).
@@ -42,7 +43,7 @@ from controlplane.raft.membership import to_wire
 from controlplane.raft.snapshots import SnapshotInfo, read_snapshot_file, seed_data_dir
 from controlplane.raft.types import Member
 from controlplane.recovery.download import download_installation
-from controlplane.recovery.installation import Installation, with_installation
+from controlplane.recovery.installation import Installation, count_restore, with_installation
 from controlplane.store.auth import Auth
 from controlplane.store.key_classes import BACKUP_SETTINGS
 from controlplane.store.keyspace import Keyspace
@@ -102,8 +103,11 @@ class RestorePlan:
         return sum(map(len, self.pieces))
 
     def keeping(self, installation: Installation) -> RestorePlan:
-        """Return the plan with another installation. Blocks. Raises ConfigError if a record is too big to send."""
-        return _plan(self.info, self.saved, with_installation(self.state, installation), "the restored state")
+        """Return the plan with another installation, which counts this restore. Blocks. Raises ConfigError if a record
+        is too big to send."""
+        state = with_installation(self.state, installation)
+        count_restore(state)
+        return _plan(self.info, self.saved, state, "the restored state")
 
 
 @dataclass(frozen=True, slots=True)
@@ -552,6 +556,7 @@ def prepare_new_cluster(
         state_format_version=info.header.state_format_version,
     )
     keys, state_hash = loaded.keyspace.key_count, loaded.header.state_hash.hex()
+    count_restore(loaded)
     state = list(
         restored_state(loaded, revision_bump=RESTORE_REVISIONS, applied_index=header.index, cluster_id=cluster_id)
     )

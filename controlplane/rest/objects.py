@@ -360,6 +360,11 @@ class ObjectApi:
         attach = target.subresource == "attach"
         return await self._execs.serve(request, target.namespace, target.name, call, attach=attach)
 
+    async def restores(self, request: web.Request) -> web.Response:
+        """Answer a request for the count of restores."""
+        found = await self._call("Restores", api_pb2.RestoresRequest(), request)
+        return json_response({"count": found.count, "revision": found.revision})
+
     async def usage(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Answer a request for the metrics of pods or nodes."""
 

@@ -58,6 +58,7 @@ from controlplane.transport.tls import DENIED, identity_in
 
 __all__ = ["Authenticate", "KubernetesApi"]
 
+_RESTORES_PATH = "/restores"
 _DRAIN_POLL_S = 0.05
 #: How long a probe waits for the check of its token, which needs a quorum.
 _CLASSIFY_S = 0.5
@@ -73,7 +74,7 @@ def _over_http(identity: Identity | None) -> Identity | None:
 
 
 class KubernetesApi:
-    """Serve ``/api``, ``/apis``, ``/openapi`` and the discovery of the token issuer."""
+    """Serve ``/api``, ``/apis``, ``/openapi``, ``/restores`` and the discovery of the token issuer."""
 
     def __init__(
         self,
@@ -122,8 +123,8 @@ class KubernetesApi:
         """The routes of this API, for the HTTP server."""
         paths = [f"/{top}{rest}" for top in ("api", "apis", "openapi") for rest in ("", "/{path:.*}")]
         of_issuer = [web.route("GET", path, self._answer) for path in issuer.PATHS if self._access is not None]
-        dumps = [web.route("GET", path, self._answer) for path in DUMP_PATHS]
-        return [*(web.route("*", path, self._answer) for path in paths), *of_issuer, *dumps]
+        others = [web.route("GET", path, self._answer) for path in (*DUMP_PATHS, _RESTORES_PATH)]
+        return [*(web.route("*", path, self._answer) for path in paths), *of_issuer, *others]
 
     def recorded(self, routes: Iterable[web.RouteDef]) -> list[web.RouteDef]:
         """Wrap the routes of another API, so that their requests also pass flow control and the audit log."""
@@ -232,6 +233,8 @@ class KubernetesApi:
             await self._flow.enter(request)
             if request.path in DUMP_PATHS:
                 return await self._flow.dump(request)
+            if request.path == _RESTORES_PATH:
+                return await self._objects.restores(request)
             if self._access is not None and request.path in issuer.PATHS:
                 return await issuer.answer(self._access, request)
             return await self._route(request)

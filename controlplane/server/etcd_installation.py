@@ -32,14 +32,15 @@ from controlplane.recovery.installation import DROPPED, KEPT, Installation, keys
 from controlplane.recovery.installation_report import describe_differences
 from controlplane.recovery.readability import read_encryption
 from controlplane.recovery.snapshot_file import FIRST_SNAPSHOT_INDEX, state_of_keys
-from controlplane.store.key_classes import SYSTEM_NAMESPACE, StoredFact, fact_of
+from controlplane.store.key_classes import RESTORES, SYSTEM_NAMESPACE, StoredFact, fact_of
 from controlplane.store.keyspace import prefix_end
+from controlplane.store.restores import RESTORES_KEY, Restores, decode_restores
 
 __all__ = ["InstallationCopy"]
 
 log = logging.getLogger("quarterdeck.store")
 
-_SETTINGS: Final = (*(fact for fact in KEPT if not fact.is_busy), SYSTEM_NAMESPACE)
+_SETTINGS: Final = (*(fact for fact in KEPT if not fact.is_busy), SYSTEM_NAMESPACE, RESTORES)
 _LOOK_S: Final = 1.0
 #: Changes of the other facts are saved after this time, and when the replica stops.
 _BUSY_S: Final = 60.0
@@ -106,9 +107,16 @@ class InstallationCopy:
             log.warning("event=installation_not_read reason=%r", str(error))
             return None
 
-    async def repairs(self, call: RawCall, offset: int) -> list[e.RequestOp]:
-        """Return the writes that give a restored etcd the present installation. Raises StatusError."""
-        if (present := await self._present()) is None:
+    async def repairs(self, call: RawCall, old_offset: int, new_offset: int) -> list[e.RequestOp]:
+        """Return the writes that give a restored etcd the present installation, and count the restore. Raises
+        StatusError."""
+        present = await self._present()
+        saved = decode_restores((await _read(call, (RESTORES,))).get(RESTORES_KEY))
+        record = Restores(max(saved.number, present.restores.number if present else 0) + 1, new_offset)
+        return [*await self._write_back(call, present, old_offset), put_op(RESTORES_KEY, record.encode())]
+
+    async def _write_back(self, call: RawCall, present: Installation | None, offset: int) -> list[e.RequestOp]:
+        if present is None:
             return self._notes(["rewinds the settings too, because the first replica to see it had no copy of them"])
         saved = Installation(present.cluster_id, 0, await _read(call, KEPT))
         differing = (kv for key, kv in saved.keys.items() if kv.value != present.keys.get(key, KeyValue()).value)
@@ -123,6 +131,7 @@ class InstallationCopy:
                 writes[key] = put_op(key, kv.value)
                 if kv.lease and (fact := fact_of(key)):  # the restored etcd may lack the lease
                     writes[key].request_put.lease = (await call("LeaseGrant", e.LeaseGrantRequest(TTL=fact.lease_s))).ID
+        writes.pop(RESTORES_KEY, None)  # etcd refuses two writes of one key in a transaction
         notes = self._notes(describe_differences(present, saved, kept, self._encryption))
         return [writes[key] for key in sorted(writes, key=lambda key: (fact_of(key) not in _SETTINGS, key))] + notes
 

@@ -8,6 +8,6 @@ Start with ``store``, which applies log entries and serves reads. The API uses t
 - Keys: ``keyspace`` has their versions, ``txn`` reads and writes them, and ``pin`` keeps old versions for a reader.
 - Other state: ``leases``, ``auth``, and ``applied_log`` with the replies to recent requests and the hash.
 - ``watch`` follows the history of events, and ``snapshot`` saves and restores the whole state.
-- ``key_classes`` says which of the product's own keys a restore rewinds.
+- ``key_classes`` says which of the product's own keys a restore rewinds, and ``restores`` counts the restores.
 - ``errors`` has etcd's errors, and ``wire`` a faster encoding of the most frequent messages.
 """

@@ -18,11 +18,13 @@ FORGOTTEN_TEXT: Final = "etcdserver: request timed out"
 
 
 class CompactedError(QuarterdeckError):
-    """A watcher needs events that compaction removed. A new watch may start at ``compact_revision``."""
+    """A watcher needs events that compaction removed. A new watch may start at ``compact_revision``. ``reason`` is
+    empty, unless a restore has replaced these events."""
 
-    def __init__(self, compact_revision: int) -> None:
+    def __init__(self, compact_revision: int, reason: str = "") -> None:
         super().__init__(f"required revision has been compacted, compact_revision={compact_revision}")
         self.compact_revision = compact_revision
+        self.reason = reason
 
 
 def empty_key() -> StatusError:

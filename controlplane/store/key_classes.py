@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
+from controlplane.store.restores import RESTORES_KEY
+
 __all__ = ["INSTALLATION_PREFIXES", "STORED_FACTS", "KeyClass", "StoredFact", "fact_of", "former_lineage_key"]
 
 
@@ -78,6 +80,8 @@ NODE_RECORDS: Final = StoredFact(
 POD_RANGES: Final = StoredFact("pod ranges", _KEPT, _own("podcidrs/"))
 #: The lineages that another cluster's snapshot has replaced. Their agents still belong to this installation.
 FORMER_LINEAGES: Final = StoredFact("former lineages", _KEPT, _own("former-lineages/"), is_busy=True)
+#: Each restore raises this count.
+RESTORES: Final = StoredFact("count of restores", _KEPT, (RESTORES_KEY,), is_busy=True)
 #: The encryption keys that the replicas had last; see ``server.encryption_keys``.
 ENCRYPTION_RECORD: Final = StoredFact("record of encryption keys", _KEPT, _own("encryption"), is_busy=True)
 #: The value that a restore with ``--allow-unreadable`` gives that record.
@@ -100,6 +104,7 @@ STORED_FACTS: Final = (
     NODE_RECORDS,
     POD_RANGES,
     FORMER_LINEAGES,
+    RESTORES,
     StoredFact("undo records", _KEPT, _objects("secrets/kube-system/quarterdeck-undo-")),
     StoredFact("name of the archive", _KEPT, _own("founding"), is_busy=True),
     StoredFact("revocations", _KEPT, _own("revoked/")),

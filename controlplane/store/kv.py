@@ -104,7 +104,8 @@ class KVStore(Protocol):
     def watch(self, request: e.WatchCreateRequest) -> AbstractAsyncContextManager[AsyncIterator[e.WatchResponse]]:
         """Open a watch. The iterator yields responses with events, and never splits a revision. With
         ``progress_notify``, it also yields responses without events, whose header revision is a bookmark. It ends with
-        a response that has ``canceled`` set (``compact_revision`` gives the reason), or raises StatusError."""
+        a response that has ``canceled`` set or raises StatusError. After a compaction, that response has
+        ``compact_revision``. After a restore, it also has ``cancel_reason``."""
         ...
 
     @property

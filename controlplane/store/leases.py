@@ -22,14 +22,20 @@ LEASE_BYTES: Final = 512
 
 class Lease:
     """A lease. Times are whole seconds. ``remaining_ttl_s`` is the value of the last checkpoint, or 0 if there is none,
-    which means the full TTL."""
+    which means the full TTL.
 
-    __slots__ = ("_keys", "id", "remaining_ttl_s", "ttl_s")
+    A lease ``is_rewound`` if a restore may have changed its keys. Its holder may then believe that it has a lock that
+    is gone, or keep a lock alive that it has released. So the leader renews no such lease, and it expires after its
+    TTL. No reply or event of apply may depend on this mark, because replicas of 0.9.0 do not have it.
+    """
 
-    def __init__(self, id: int, ttl_s: int, remaining_ttl_s: int = 0) -> None:
+    __slots__ = ("_keys", "id", "is_rewound", "remaining_ttl_s", "ttl_s")
+
+    def __init__(self, id: int, ttl_s: int, remaining_ttl_s: int = 0, is_rewound: bool = False) -> None:
         self.id = id
         self.ttl_s = ttl_s
         self.remaining_ttl_s = remaining_ttl_s
+        self.is_rewound = is_rewound
         self._keys: dict[bytes, None] = {}
 
     @property

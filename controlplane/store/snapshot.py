@@ -96,7 +96,8 @@ def cut(
     """Cut a snapshot now. The returned iterator makes the chunks. Its pin on the keyspace ends when the iterator ends
     or is dropped."""
     lease_records = [
-        LeaseRecord(id=lease.id, ttl_s=lease.ttl_s, remaining_ttl_s=lease.remaining_ttl_s) for lease in leases
+        LeaseRecord(id=lease.id, ttl_s=lease.ttl_s, remaining_ttl_s=lease.remaining_ttl_s, is_rewound=lease.is_rewound)
+        for lease in leases
     ]
     # Only the generator holds the pin, whether it was started or not, because a reference cycle would keep the pin
     # alive.
@@ -375,7 +376,7 @@ class SnapshotReader:
             self._note_lease(key, version.lease)
         elif kind == ord("L"):
             lease = LeaseRecord.FromString(payload)
-            self._leases[lease.id] = Lease(lease.id, lease.ttl_s, lease.remaining_ttl_s)
+            self._leases[lease.id] = Lease(lease.id, lease.ttl_s, lease.remaining_ttl_s, lease.is_rewound)
         elif kind == ord("D"):
             entry = DedupRecord.FromString(payload)
             if self._dedup.reply(entry.request_id) is not None:
@@ -433,8 +434,9 @@ def restored_state(
 
     Keys keep their create and mod revisions. The store's revision increases by ``revision_bump``, and everything before
     it is marked as compacted. So clients that watched or cached the lost cluster must list again, and never see an
-    older state. Leases start again with their full TTL. Remembered request ids stay, so a retry of an old write is
-    still applied only once. Their log index becomes ``applied_index``, where the new log starts.
+    older state. Leases start again with their full TTL, and are rewound, because their last keys are unknown.
+    Remembered request ids stay, so a retry of an old write is still applied only once. Their log index becomes
+    ``applied_index``, where the new log starts.
     """
     header = StateHeader()
     header.CopyFrom(loaded.header)
@@ -452,7 +454,7 @@ def restored_state(
         dedup.remember(request_id, applied_index, reply)
     leases = Leases()
     for lease in loaded.leases.values():
-        leases.grant(lease.id, lease.ttl_s)
+        leases.grant(lease.id, lease.ttl_s).is_rewound = True
     return cut(header, loaded.keyspace, loaded.auth, leases, dedup)
 
 

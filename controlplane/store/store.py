@@ -48,7 +48,8 @@ from controlplane.store.applied_log import Dedup, StateHash
 from controlplane.store.auth import Auth, permit
 from controlplane.store.errors import OLD_REVISION_TEXT, USER_EMPTY_TEXT
 from controlplane.store.keyspace import Keyspace, KeyspaceHistory
-from controlplane.store.leases import LEASE_BYTES, Leases, in_order
+from controlplane.store.leases import LEASE_BYTES, Lease, Leases, in_order
+from controlplane.store.restores import Restores, restores_in
 from controlplane.store.snapshot import PendingRestore, SnapshotState
 from controlplane.store.txn import (
     Scan,
@@ -105,6 +106,11 @@ class Store:
         return self._applied_index
 
     @property
+    def applied_term(self) -> int:
+        """Term of the last applied log entry."""
+        return self._term
+
+    @property
     def revision(self) -> int:
         return self._keyspace.revision
 
@@ -152,6 +158,10 @@ class Store:
     def restored_index(self) -> int:
         """Index of the log entry whose restore replaced the state, or 0 if there was none."""
         return self.leases.epoch
+
+    @property
+    def restores(self) -> Restores:
+        return restores_in(self._keyspace)
 
     def state_hash(self, revision: int = 0) -> str:
         """Hex digest of everything applied up to ``hashed_revision``, or up to a recent one. It is the same on all
@@ -388,6 +398,8 @@ class Store:
             raise errors.restore_refused(
                 f"it would turn authentication {'on' if auth.enabled else 'off'}; --force does it all the same"
             )
+        for lease in in_steps(list(pending.leases.values())):
+            lease.is_rewound = not self._has_same_keys(lease, pending.keyspace)
         # Everything that can fail has been checked. The memory of the replaced state is freed in small steps with the
         # following entries.
         self._pending = None
@@ -406,6 +418,13 @@ class Store:
         self.auth.replace(auth)
         self.watches.restored(keyspace)
         return self._progress(pending)
+
+    def _has_same_keys(self, saved: Lease, keyspace: Keyspace) -> bool:
+        """Whether a lease of a snapshot is alive now, and none of its keys was created or deleted since."""
+        present = self.leases.get(saved.id)
+        if present is None or present.is_rewound:
+            return False
+        return _create_revisions(present, self._keyspace) == _create_revisions(saved, keyspace)
 
     def _restore_abort(self, id: bytes) -> RestoreProgress:
         pending = self._pending_of(id)
@@ -543,6 +562,10 @@ class SnapshotInstall:
         """Replace the store's state. Raises CorruptStateError and changes nothing if the snapshot is incomplete or
         belongs to another cluster."""
         self._store.take(self._loading.finish())
+
+
+def _create_revisions(lease: Lease, keyspace: Keyspace) -> dict[bytes, int]:
+    return {key: version.create_revision for key in in_steps(lease.unsorted_keys) if (version := keyspace.get(key))}
 
 
 def _rejection(error: StatusError) -> bytes:

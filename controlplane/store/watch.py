@@ -20,6 +20,7 @@ from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store import wire
 from controlplane.store.errors import CompactedError
 from controlplane.store.keyspace import LARGE_EVENTS, KeyEvent, KeyRange, Keyspace, key_range, prefix_end
+from controlplane.store.restores import restores_in
 
 _NOPUT = e.WatchCreateRequest.FilterType.NOPUT
 _NODELETE = e.WatchCreateRequest.FilterType.NODELETE
@@ -114,7 +115,7 @@ class Watcher:
         not be changed. A revision with very many events or bytes comes alone, as a :class:`LargeRevision`.
 
         Raises:
-            CompactedError: compaction removed events that this watcher had not read.
+            CompactedError: a compaction or a restore removed events that this watcher had not read.
         """
         self._woken = False
         batch: list[tuple[int, list[kv_pb2.Event]]] = []
@@ -122,7 +123,7 @@ class Watcher:
             return batch
         keyspace = self._hub.keyspace
         if self._from < keyspace.compact_revision:
-            raise CompactedError(keyspace.compact_revision)
+            raise CompactedError(keyspace.compact_revision, restores_in(keyspace).reason_after(self._from))
         current = keyspace.revision
         revisions, after = self._hub.stretch(self.keys, self._from, max_events)
         found = size_bytes = 0

@@ -21,7 +21,7 @@ from controlplane.api.stored.unreadable import is_omissible
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
-from controlplane.kube.errors import ApiError, ExpiredError, UnavailableError, bad_request
+from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, UnavailableError, bad_request
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, WatchEvent, WatchRequest
@@ -196,11 +196,12 @@ async def _places_from(kv: KVStore, kind: Kind, namespace: str, since: int) -> O
 
 def _ended(since: int, response: etcd.WatchResponse) -> ApiError:
     if response.compact_revision:
-        return ExpiredError(
-            Code.OUT_OF_RANGE,
-            f"too old resource version: {since} ({response.compact_revision} is the oldest kept): list again",
-            reason="Expired",
-        )
+        # client-go lists again at once only after the reason Expired, so a restore is a cause of that reason.
+        restored = response.cancel_reason
+        why = restored or f"{response.compact_revision} is the oldest kept"
+        text = f"too old resource version: {since} ({why}): list again"
+        causes = [FieldCause("resourceVersion", restored, "Restored")] if restored else []
+        return ExpiredError(Code.OUT_OF_RANGE, text, reason="Expired", causes=causes)
     why = response.cancel_reason or "no reason given"
     return UnavailableError(Code.UNAVAILABLE, f"the watch was cancelled: {why}", reason="ServiceUnavailable")
 

@@ -106,9 +106,10 @@ async def restore(
     time.
 
     In a running cluster, all control-plane replicas replace their state at the same log entry. Clients stay connected,
-    watchers must list again, leases start anew, and pods that are in the snapshot continue to run. The present state is
-    saved first, and the command prints how to return to it. The restore is refused, and changes nothing, if the file is
-    damaged, if it belongs to another cluster (--force), or if a replica lacks space or the encryption keys.
+    watchers must list again, leases whose keys have changed are not renewed, and pods that are in the snapshot continue
+    to run. The present state is saved first, and the command prints how to return to it. The restore is refused, and
+    changes nothing, if the file is damaged, if it belongs to another cluster (--force), or if a replica lacks space or
+    the encryption keys.
 
     The installation stays as it is now: the settings of backups, addresses, nodes, keys and revocations. The command
     prints where the snapshot differs. If SOURCE is a location of `qd backup enable`, a cluster without backups of its

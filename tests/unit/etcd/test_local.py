@@ -72,6 +72,25 @@ async def test_headers_follow_the_term(replica: Replica) -> None:
     assert (await replica.kv.put(e.PutRequest(key=b"k"))).header.raft_term == replica.raft.term == 2
 
 
+async def test_a_replica_that_is_behind_answers_with_the_term_of_its_state(replica: Replica) -> None:
+    """Patroni took a former leader key for the present one, because the answer had the newest term."""
+    behind = Replica("r2", join=replica)
+    await put(replica.kv, b"k", b"former")
+    behind.raft.lags = True
+    replica.raft.set_leader("r1")
+    await put(replica.kv, b"k", b"present")
+    read = e.RangeRequest(key=b"k", serializable=True)
+    stale = await behind.kv.range(read)
+    in_txn = await behind.kv.txn(e.TxnRequest(success=[e.RequestOp(request_range=read)]))
+    assert (behind.raft.term, stale.kvs[0].value, stale.header.raft_term, in_txn.header.raft_term) == (
+        2,
+        b"former",
+        1,
+        1,
+    )
+    assert (await behind.kv.range(e.RangeRequest(key=b"k"))).header.raft_term == 2
+
+
 async def test_without_a_leader_writes_and_linearizable_reads_fail_with_no_leader(replica: Replica) -> None:
     await put(replica.kv, b"k")
     replica.raft.set_leader(None)

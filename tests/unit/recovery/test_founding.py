@@ -86,6 +86,7 @@ async def test_a_leader_that_has_not_written_its_key_yet_sees_that_others_led_be
     rig = Rig(goes_on=True)
     await rig.replica.kv.put(e.PutRequest(key=LEADER_KEY, value=b"r1 1"))
     rig.replica.raft.set_leader("r1")
+    await rig.replica.kv.put(e.PutRequest(key=b"other"))  # a real leader begins its term with an empty entry
     assert await rig.key.find() == ClusterName(CLUSTER_ID)
 
 

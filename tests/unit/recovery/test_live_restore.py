@@ -27,6 +27,7 @@ from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.recovery import restore
 from controlplane.recovery.restore import plan_of, restore_live
 from controlplane.store import snapshot
+from controlplane.store.restores import RESTORES_KEY
 from controlplane.store.store import Store
 from controlplane.transport.server import listen, new_server
 from tests.fakes.raft import FakeRaft
@@ -52,7 +53,7 @@ class Cluster:
         return path
 
     def values(self, n: int) -> dict[bytes, bytes]:
-        return {kv.key: kv.value for kv in self.stores[n].range(EVERYTHING).kvs}
+        return {kv.key: kv.value for kv in self.stores[n].range(EVERYTHING).kvs if kv.key != RESTORES_KEY}
 
 
 @pytest.fixture
@@ -103,13 +104,14 @@ async def test_the_state_of_the_file_is_on_all_replicas_but_for_the_key_of_the_l
     restored = await restore_live(
         plan, cluster.endpoints, credentials=None, say=lambda sent, total: said.append((sent, total))
     )
-    assert (restored.keys, plan.keys, restored.replicas, restored.behind) == (KEYS, KEYS, ["r1", "r2", "r3"], [])
-    assert said[-1] == (len(plan.pieces), len(plan.pieces))
+    assert (restored.keys, plan.keys, restored.replicas, restored.behind) == (KEYS + 1, KEYS, ["r1", "r2", "r3"], [])
+    assert said[-1][0] == said[-1][1] >= len(plan.pieces)
     assert len(said) > 2
     for n, store in enumerate(cluster.stores):
         assert cluster.values(n) == {b"k%02d" % k: b"saved" for k in range(KEYS)}
         assert store.state_hash(restored.hash_revision) == restored.state_hash
-        assert store.revision >= restored.revision > 1_000_000_000
+        assert store.revision >= restored.revision >= store.restores.revision > 1_000_000_000
+        assert store.restores.number == 1
 
 
 async def test_a_setting_that_changes_while_the_state_is_sent_stays(
@@ -128,6 +130,7 @@ async def test_a_setting_that_changes_while_the_state_is_sent_stays(
     monkeypatch.setattr(LiveRestore, "chunk", change_address)
     await restore_live(plan, cluster.endpoints, credentials=None)
     assert (cluster.values(2)[ADDRESS], cluster.values(2)[b"k00"]) == (b"second", b"saved")
+    assert cluster.stores[2].restores.number == 1, "three attempts are one restore"
 
 
 async def test_replicas_that_lack_the_new_steps_keep_the_installation_too(

@@ -719,8 +719,9 @@ class WatchRequest(_message.Message):
     label_selector: _builtins.str
     field_selector: _builtins.str
     resource_version: _builtins.str
-    """Send the changes after this revision. Fails with OUT_OF_RANGE if the revision is compacted. Empty or "0": send the
-    existing objects as ADDED, then a bookmark, then the changes.
+    """Send the changes after this revision. Fails with OUT_OF_RANGE if the revision is compacted, and also has the cause
+    Restored if it is older than a restore. Empty or "0": send the existing objects as ADDED, then a bookmark, then the
+    changes.
     """
     bookmarks: _builtins.bool
     """Also send bookmarks later, which advance the revision while no selected object changes."""
@@ -1517,3 +1518,46 @@ class KindsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KindsResponse: _TypeAlias = KindsResponse  # noqa: Y015
+
+@_typing.final
+class RestoresRequest(_message.Message):
+    """The request of Restores."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoresRequest: _TypeAlias = RestoresRequest  # noqa: Y015
+
+@_typing.final
+class RestoresResponse(_message.Message):
+    """The restores of the whole store. Both fields are 0 if there was none."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    """Each restore raises this number."""
+    revision: _builtins.int
+    """All revisions before the last restore are below this one, and no later revision is."""
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoresResponse: _TypeAlias = RestoresResponse  # noqa: Y015

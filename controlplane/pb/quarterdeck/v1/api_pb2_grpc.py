@@ -115,6 +115,11 @@ class ResourcesStub:
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.KindsRequest.SerializeToString,
                 response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.KindsResponse.FromString,
                 _registered_method=True)
+        self.Restores = channel.unary_unary(
+                '/quarterdeck.v1.Resources/Restores',
+                request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.RestoresRequest.SerializeToString,
+                response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.RestoresResponse.FromString,
+                _registered_method=True)
         self.CreateToken = channel.unary_unary(
                 '/quarterdeck.v1.Resources/CreateToken',
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.CreateTokenRequest.SerializeToString,
@@ -238,6 +243,13 @@ class ResourcesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Restores(self, request, context):
+        """Returns how often the store was restored from a snapshot. Every user and service account may call it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateToken(self, request, context):
         """Issues a token of a service account. The token is bound to a pod.
         """
@@ -327,6 +339,11 @@ def add_ResourcesServicer_to_server(servicer, server):
                     servicer.Kinds,
                     request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.KindsRequest.FromString,
                     response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.KindsResponse.SerializeToString,
+            ),
+            'Restores': grpc.unary_unary_rpc_method_handler(
+                    servicer.Restores,
+                    request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.RestoresRequest.FromString,
+                    response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.RestoresResponse.SerializeToString,
             ),
             'CreateToken': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateToken,
@@ -767,6 +784,33 @@ class Resources:
             '/quarterdeck.v1.Resources/Kinds',
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.KindsRequest.SerializeToString,
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.KindsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Restores(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quarterdeck.v1.Resources/Restores',
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.RestoresRequest.SerializeToString,
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2.RestoresResponse.FromString,
             options,
             channel_credentials,
             insecure,

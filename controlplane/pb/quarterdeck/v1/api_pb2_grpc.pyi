@@ -67,6 +67,8 @@ class ResourcesStub:
     """Returns the CPU and memory usage of nodes and their containers."""
     Kinds: _grpc.UnaryUnaryMultiCallable[_api_pb2.KindsRequest, _api_pb2.KindsResponse]
     """Lists the kinds that the cluster serves, including custom resources."""
+    Restores: _grpc.UnaryUnaryMultiCallable[_api_pb2.RestoresRequest, _api_pb2.RestoresResponse]
+    """Returns how often the store was restored from a snapshot. Every user and service account may call it."""
     CreateToken: _grpc.UnaryUnaryMultiCallable[_api_pb2.CreateTokenRequest, _api_pb2.CreateTokenResponse]
     """Issues a token of a service account. The token is bound to a pod."""
 
@@ -107,6 +109,8 @@ class ResourcesAsyncStub(ResourcesStub):
     """Returns the CPU and memory usage of nodes and their containers."""
     Kinds: _aio.UnaryUnaryMultiCallable[_api_pb2.KindsRequest, _api_pb2.KindsResponse]  # type: ignore[assignment]
     """Lists the kinds that the cluster serves, including custom resources."""
+    Restores: _aio.UnaryUnaryMultiCallable[_api_pb2.RestoresRequest, _api_pb2.RestoresResponse]  # type: ignore[assignment]
+    """Returns how often the store was restored from a snapshot. Every user and service account may call it."""
     CreateToken: _aio.UnaryUnaryMultiCallable[_api_pb2.CreateTokenRequest, _api_pb2.CreateTokenResponse]  # type: ignore[assignment]
     """Issues a token of a service account. The token is bound to a pod."""
 
@@ -240,6 +244,14 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.KindsResponse, _abc.Awaitable[_api_pb2.KindsResponse]]:
         """Lists the kinds that the cluster serves, including custom resources."""
+
+    @_abc_1.abstractmethod
+    def Restores(
+        self,
+        request: _api_pb2.RestoresRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_api_pb2.RestoresResponse, _abc.Awaitable[_api_pb2.RestoresResponse]]:
+        """Returns how often the store was restored from a snapshot. Every user and service account may call it."""
 
     @_abc_1.abstractmethod
     def CreateToken(

@@ -119,6 +119,7 @@ async def test_a_caller_without_a_certificate_or_a_valid_token_is_not_authentica
         "Usage": pb.UsageRequest(),
         "Bind": pb.BindRequest(),
         "Kinds": pb.KindsRequest(),
+        "Restores": pb.RestoresRequest(),
         "List": PODS,
         "Watch": pb.WatchRequest(resource="pods"),
         "Logs": pb.LogsRequest(pod="p", namespace="default"),

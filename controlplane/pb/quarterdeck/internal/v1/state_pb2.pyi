@@ -124,20 +124,24 @@ class LeaseRecord(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
     REMAINING_TTL_S_FIELD_NUMBER: _builtins.int
+    IS_REWOUND_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     ttl_s: _builtins.int
     remaining_ttl_s: _builtins.int
     """0: full."""
+    is_rewound: _builtins.bool
+    """A restore may have changed the lease's keys, so it is not renewed."""
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         ttl_s: _builtins.int = ...,
         remaining_ttl_s: _builtins.int = ...,
+        is_rewound: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "remaining_ttl_s", b"remaining_ttl_s", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_rewound", b"is_rewound", "remaining_ttl_s", b"remaining_ttl_s", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
