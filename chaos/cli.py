@@ -290,6 +290,7 @@ def _rates(writes: float, slack: float) -> Rates:
         http_timeout_s=slack * usual.http_timeout_s,
         http_retry_after_s=slack * usual.http_retry_after_s,
         path_timeout_s=slack * usual.path_timeout_s,
+        renewal_s=slack * usual.renewal_s,
     )
 
 

@@ -263,7 +263,8 @@ class WatchResponse:
 
 @dataclass(frozen=True, slots=True)
 class LockHold:
-    """A period in which a client believed that it held a lock. ``token`` is the create revision of the lock key."""
+    """A period in which a client believed that it held a lock. ``token`` is the create revision of the lock key, or the
+    revision at which the server's ``Lock`` has answered."""
 
     process: str
     key: str

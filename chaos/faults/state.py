@@ -1,7 +1,6 @@
-"""Faults of the whole state: its history is compacted, or all replicas are lost with their disks.
+"""Faults of the whole state: its history is compacted, it is rewound, or all replicas are lost with their disks.
 
-The loss is undone with a snapshot that was saved before (the action ``snapshot_save``). Without a snapshot the fault is
-refused.
+The last two faults need a snapshot that was saved before (the action ``snapshot_save``), and are refused without it.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.local.etcd_restore import restore_store
 from controlplane.local.restore import restore_replicas
-from controlplane.local.snapshot_file import Restored
+from controlplane.local.snapshot_file import Restored, plan_of, restore_live
 
 __all__ = ["FAULTS", "restore"]
 
@@ -46,6 +45,35 @@ class Compact(Fault):
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         """This fault needs no undo: compacted history cannot be restored, and this is intended."""
+
+
+class RestoreLive(Fault):
+    """The state of the running cluster goes back to the saved snapshot."""
+
+    name = "restore-live"
+    doc = "restore the saved snapshot into the running cluster; all later writes are lost"
+    target = ""
+    params: Mapping[str, str] = {}
+
+    def missing(self, cluster: TestCluster) -> str | None:
+        return (
+            "etcd cannot replace its state while it runs: use lose-control-plane" if cluster.local.spec.store else None
+        )
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        known(self.name, params, self.params)
+        if cluster.snapshot is None:
+            raise ConfigError(f"{self.name}: take a snapshot first (the action snapshot_save)")
+        says = "restore the snapshot into the running cluster"
+        return Injection(self.name, (), {"snapshot": str(cluster.snapshot)}, (), quorum_lost=False, says=says)
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        plan = await run_in_thread(plan_of, Path(injection.args["snapshot"]))
+        done = await restore_live(plan, cluster.local.spec.endpoints, credentials=cluster.local.credentials())
+        return {"restored": {"snapshot_revision": done.snapshot_revision, "revision": done.revision}}
+
+    async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        """This fault needs no undo: the later writes are lost, and this is intended."""
 
 
 class LoseControlPlane(Fault):
@@ -89,7 +117,7 @@ class LoseControlPlane(Fault):
         await restore(cluster, Path(undo.args["restore"]))
 
 
-FAULTS: Final[tuple[Fault, ...]] = (Compact(), LoseControlPlane())
+FAULTS: Final[tuple[Fault, ...]] = (Compact(), RestoreLive(), LoseControlPlane())
 
 
 async def restore(cluster: TestCluster, snapshot: Path) -> Restored:

@@ -29,7 +29,7 @@ from controlplane.cli.common import CliSettings
 from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.client import EtcdClient
 from controlplane.local.etcd_restore import save_store, snapshot_revision
-from controlplane.local.snapshot_file import contents, verify
+from controlplane.local.snapshot_file import RESTORES_KEY, contents, verify
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 
 __all__ = [
@@ -286,9 +286,10 @@ _PAGE: Final = 2_000
 
 
 def digest(kvs: Iterable[kv_pb2.KeyValue]) -> str:
-    """Return the SHA-256 digest of keys, values, revisions, versions and leases, in the given order."""
+    """Return the SHA-256 digest of keys, values, revisions, versions and leases, in the given order. The count of
+    restores is left out, because each restore changes it."""
     hasher = hashlib.sha256()
-    for kv in kvs:
+    for kv in (one for one in kvs if one.key != RESTORES_KEY):
         hasher.update(kv.SerializeToString(deterministic=True))
         hasher.update(b"\0" * 8)
     return hasher.hexdigest()

@@ -186,6 +186,8 @@ class Trial:
             raise
         if self.census is not None and REGISTRY[name].kills_containers:
             self.census.killed(injection.victims)
+        if restored := active.facts.pop("restored", None):
+            self.mark("restored", **restored, snapshot_began_ns=self.observed.get("snapshot_began_ns", 0))
         for claim, seen_then in active.facts.pop("proved", {}).items():
             self.prove(claim, seen_then)
         for key, value in active.facts.items():

@@ -22,14 +22,18 @@ from controlplane.client import ApiError
 from controlplane.client import etcd_client as etcd
 from controlplane.pb.etcd import rpc_pb2
 
-__all__ = ["LeaseClient", "LeaseHolder", "LockUser"]
+__all__ = ["LeaseClient", "LeaseHolder", "LockUser", "new_lease_id"]
 
 TTL_S: Final = 2
-_RENEW_EVERY_S: Final = 0.6
+RENEW_EVERY_S: Final = 0.6
 _RENEW_TRIES: Final = 3
 _KEYS: Final = 3
 _REST_S: Final = 0.25
 _LEASE_ID_BYTES: Final = 7
+
+
+def new_lease_id(rand: Rand) -> int:
+    return int.from_bytes(rand.token(_LEASE_ID_BYTES)) or 1
 
 
 class LeaseClient(SharedKeyValue, Protocol):
@@ -53,7 +57,7 @@ class _Leases:
 
     async def grant(self) -> Op:
         """Request a new lease with a new id."""
-        lease = int.from_bytes(self.rand.token(_LEASE_ID_BYTES)) or 1
+        lease = new_lease_id(self.rand)
         return await self._do("grant", lease, lambda: self.client.lease_grant(lease, TTL_S), lambda r: int(r.TTL))
 
     async def revoke(self, lease: int) -> Op:
@@ -133,7 +137,7 @@ class LeaseHolder:
             key = f"{self._prefix}{self._cycle}.{n}"
             self._newest.told(await self._keys.put(key, f"{granted.lease:x}-{n}", lease=granted.lease))
         for _ in range(int(self._rand.random() * 5)):
-            await self._clock.sleep(_RENEW_EVERY_S)
+            await self._clock.sleep(RENEW_EVERY_S)
             if not (await self._leases.renew(granted.lease)).ttl_s:
                 break
         if self._rand.random() < 0.3:
@@ -180,7 +184,7 @@ class LockUser:
             if took.outcome != "ok" or took.succeeded:
                 break
             await self._clock.sleep(_REST_S)
-            if self._clock.monotonic() - renewed_s > _RENEW_EVERY_S:
+            if self._clock.monotonic() - renewed_s > RENEW_EVERY_S:
                 renewed_s = self._clock.monotonic()
                 if not (await self._leases.renew(lease)).ttl_s:
                     return
@@ -207,7 +211,7 @@ class LockUser:
             if wrote.outcome != "ok" or not wrote.succeeded:
                 break
             await self._clock.sleep(0.1)
-            if self._clock.monotonic() - renewed_s > _RENEW_EVERY_S:
+            if self._clock.monotonic() - renewed_s > RENEW_EVERY_S:
                 renewed_s = self._clock.monotonic()
                 if not (await self._leases.renew(lease)).ttl_s:
                     break

@@ -20,6 +20,7 @@ from chaos.workload.deploy import Rollouts
 from chaos.workload.fleet import FleetClients
 from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
+from chaos.workload.lock_queue import LockWaiter
 from chaos.workload.objects import ObjectRecorder
 from chaos.workload.pace import Pace
 from chaos.workload.paths import PATH_PARTS, PathClients
@@ -62,7 +63,8 @@ class Rates:
     ``writes`` and ``reads`` are operations per second of each writer and each reader. ``requests`` is the total per
     second of all HTTP clients. ``answer_s`` is how long a client of the key-value API waits, including all its
     attempts, before a call counts as failed. ``path_timeout_s`` is the same for a request to a URL, or on a path to
-    test machines. A request of the part ``demand`` waits one and a half times ``answer_s``.
+    test machines. A request of the part ``demand`` waits one and a half times ``answer_s``. ``renewal_s`` is how long
+    each of the three attempts to renew a lease waits.
     """
 
     writes: float = 40.0
@@ -73,6 +75,7 @@ class Rates:
     answer_s: float = 10.0
     http_retry_after_s: float = RETRY_AFTER_S
     path_timeout_s: float = 2.0
+    renewal_s: float = 1.0
 
 
 class Load:
@@ -144,7 +147,12 @@ class Load:
             def connect(n: int) -> EtcdClient:
                 return self._client(endpoints, endpoints[n % len(endpoints)])
 
-            self._contest = SharedKeyClients(self._parts, prefix, connect, recorder, clock, rand, foreign=foreign)
+            def connect_holder(n: int) -> EtcdClient:
+                return self._client(endpoints, endpoints[n % len(endpoints)], rates.renewal_s)
+
+            self._contest = SharedKeyClients(
+                self._parts, prefix, connect, connect_holder, recorder, clock, rand, foreign=foreign
+            )
 
         self._rollouts: Rollouts | None = None
         if "deploy" in self._parts:
@@ -195,9 +203,14 @@ class Load:
                 raise ConfigError("the workload demand needs a cluster")
             self.demand = Demand(api, recorder, clock, rand, 1.5 * rates.answer_s)
 
-    def _client(self, endpoints: Sequence[str], first: str) -> EtcdClient:
+    def _client(self, endpoints: Sequence[str], first: str, attempt_s: float = 1.0) -> EtcdClient:
         client = EtcdClient(
-            endpoints, first=first, foreign=self._foreign, credentials=self._credentials, timeout_ms=self._timeout_ms
+            endpoints,
+            first=first,
+            foreign=self._foreign,
+            credentials=self._credentials,
+            timeout_ms=self._timeout_ms,
+            attempt_timeout_ms=round(1000 * attempt_s),
         )
         self._clients.append(client)
         return client
@@ -333,13 +346,15 @@ def shared_prefix(prefix: str) -> str:
 
 
 class SharedKeyClients:
-    """All clients of the shared keys. ``connect`` creates the n-th client; each client starts with another replica."""
+    """All clients of the shared keys. ``connect`` creates the n-th client; each client starts with another replica.
+    ``connect_holder`` does the same for clients that renew leases."""
 
     def __init__(
         self,
         parts: Collection[str],
         prefix: str,
         connect: Callable[[int], EtcdClient],
+        connect_holder: Callable[[int], EtcdClient],
         recorder: Recorder,
         clock: Clock,
         rand: Rand,
@@ -364,11 +379,16 @@ class SharedKeyClients:
             ]
         if "lease" in parts:
             self._parts += [
-                LeaseHolder(n, base, connect(n), newest, recorder, clock, rand) for n in range(1, _LEASE_HOLDERS + 1)
+                LeaseHolder(n, base, connect_holder(n), newest, recorder, clock, rand)
+                for n in range(1, _LEASE_HOLDERS + 1)
             ]
         if "lock" in parts:
             self._parts += [
-                LockUser(n, base, connect(n), newest, recorder, clock, rand) for n in range(1, _LOCK_USERS + 1)
+                LockUser(n, base, connect_holder(n), newest, recorder, clock, rand) for n in range(1, _LOCK_USERS + 1)
+            ]
+            queue = f"{prefix.rstrip('/')}-queue"  # the server writes these keys, so the log of shared keys lacks them
+            self._parts += [
+                LockWaiter(n, queue, connect_holder(n), recorder, clock, rand) for n in range(1, _LOCK_USERS + 1)
             ]
         # etcd 3.4 also sends progress responses for watches that are not up to date, so requesting them from etcd would
         # prove nothing about our store.

@@ -103,7 +103,7 @@ def test_a_fault_that_is_left_behind_on_etcd_is_a_problem(tmp_path: Path) -> Non
 
 
 def leave_behind_and_heal(qd: Qd, fault: str) -> None:
-    steps = [("snapshot_save", {})] * (fault == "lose-control-plane")
+    steps = [("snapshot_save", {})] * (fault in ("lose-control-plane", "restore-live"))
     steps += [(name.replace("-", "_"), ARGUMENTS.get(name, {})) for name in (*AFTER.get(fault, ()), fault)]
     try:
         environment = {**qd.environment, "QD_CHAOS_ALLOW_QUORUM_LOSS": "1"}

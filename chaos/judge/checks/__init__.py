@@ -6,7 +6,8 @@
     search     the same keys without using revisions (search of Wing and Gong), in short sections
     appends    lists to which transactions append: lost updates, aborted reads, duplicates, cycles
     watches    the six guarantees of watches
-    leases     leases end neither early nor late, with all their keys at once; a lock has one holder at a time
+    leases     leases end neither early nor late, with all their keys at once; a lock has one holder at a time,
+               and finds holders again after a restore
     pods       never more pods than allowed, no pod on two nodes, and no eviction from an available node, which the
                verdict checks for each trial
     stateful   never two pods with the same ordinal at the same time

@@ -17,7 +17,7 @@ from itertools import accumulate, pairwise
 from typing import Final
 
 from chaos.history import WRITES, History, LockHold, Op
-from chaos.judge.checks.log import KeyLog, operation_name
+from chaos.judge.checks.log import KeyLog, Lineage, operation_name
 from chaos.judge.findings import Finding, judge
 
 __all__ = ["LATE_S", "check_leases", "check_locks"]
@@ -205,7 +205,7 @@ def _outages(ops: Iterable[Op]) -> Iterable[tuple[int, int]]:
 # A lock has one holder at a time. Holders are distinguished by fencing tokens, which are the create revisions of the
 # lock key. Two clients may both believe for a moment that they hold the lock, for example if one was stalled and its
 # lease expired. This is counted, but it is not a violation. It is a violation if a write with an old token succeeds
-# after a write of the next holder.
+# after a write of the next holder, unless a restore has removed that write.
 
 
 def check_locks(log: KeyLog) -> list[Finding]:
@@ -214,26 +214,66 @@ def check_locks(log: KeyLog) -> list[Finding]:
     writes = [op for op in fenced if op.compares[0][2]]
     if not fenced and not log.history.holds:
         return []
-    broken = [*_in_turn([op for op in writes if op.succeeded]), *_held(log, writes)]
+    broken = [*_in_turn([op for op in writes if op.succeeded], log.lineage), *_held(log, writes)]
     refused = sum(1 for op in writes if not op.succeeded)
     note = f"{_overlaps(log.history.holds)} times two believed to hold it, {refused} late writes refused"
-    return [judge("locks: one holder at a time, by fencing token", len(writes), broken, note=note)]
+    exclusive = judge("locks: one holder at a time, by fencing token", len(writes), broken, note=note)
+    return [exclusive, _held_after_restores(log.history)] if log.lineage.restores else [exclusive]
 
 
-def _in_turn(writes: list[Op]) -> list[str]:
+def _held_after_restores(history: History) -> Finding:
+    """Check that each lock keeps finding holders after a restore, until the next fault or the end of the load.
+
+    A lock may stay without a holder while the leases of restored keys expire, and then the lease of one more client.
+    An outage and a change of leader start that time again.
+    """
+    grants = [op for op in history.ops if op.part == "lock" and op.kind == "grant"]
+    limit_ns = (2 * max((op.ttl_s for op in grants), default=0) + LATE_S) * 1e9
+    load_end_ns = max((op.call_ns for op in grants), default=0)
+    faults_ns = [mark.at_ns for mark in history.marks if mark.name == "fault"]
+    resets = [*((at, at) for at in leader_changes(history.ops)), *_outages(history.ops)]
+    checked = 0
+    broken = []
+    for restore in (mark for mark in history.marks if mark.name == "restored"):
+        end_ns = min([load_end_ns, *(at for at in faults_ns if at > restore.at_ns)])
+        for lock in sorted({hold.key for hold in history.holds}):
+            held = [(hold.from_ns, hold.until_ns) for hold in history.holds if hold.key == lock]
+            free_ns = _longest_outside([*held, *resets], restore.at_ns, end_ns)
+            checked += free_ns > limit_ns or any(restore.at_ns < from_ns < end_ns for from_ns, _ in held)
+            if free_ns > limit_ns:
+                broken.append(
+                    f"nobody held {lock} for {free_ns / 1e9:.1f} s after the restore to revision "
+                    f"{restore.detail['revision']}"
+                )
+    return judge("locks: somebody holds each again after a restore", checked, broken, at_least=0)
+
+
+def _longest_outside(spans: Iterable[tuple[int, int]], begin_ns: int, end_ns: int) -> int:
+    """Return the length of the longest part of a period that none of the spans touches."""
+    longest_ns = 0
+    free_from_ns = begin_ns
+    for from_ns, until_ns in sorted([*spans, (end_ns, end_ns)]):
+        longest_ns = max(longest_ns, min(from_ns, end_ns) - free_from_ns)
+        free_from_ns = max(free_from_ns, until_ns)
+    return longest_ns
+
+
+def _in_turn(writes: list[Op], lineage: Lineage) -> list[str]:
     """Check that tokens never decrease: a client that has lost the lock must not write any more."""
     broken = []
-    newest: dict[str, Op] = {}
+    accepted: defaultdict[str, list[Op]] = defaultdict(list)
     for op in sorted(writes, key=lambda op: op.revision):
-        lock = op.compares[0][0]
-        before = newest.get(lock)
+        earlier = accepted[op.compares[0][0]]
+        while earlier and not lineage.holds(op.revision, earlier[-1].revision):
+            earlier.pop()
+        before = earlier[-1] if earlier else None
         if before is not None and int(op.compares[0][2]) < int(before.compares[0][2]):
             broken.append(
                 f"{operation_name(op)} wrote at revision {op.revision} under token {op.compares[0][2]}, after "
                 f"{operation_name(before)} under {before.compares[0][2]}"
             )
         else:
-            newest[lock] = op
+            earlier.append(op)
     return broken
 
 
@@ -254,5 +294,5 @@ def _held(log: KeyLog, writes: list[Op]) -> list[str]:
 
 
 def _overlaps(holds: list[LockHold]) -> int:
-    by_time = sorted(holds, key=lambda hold: hold.from_ns)
+    by_time = sorted(holds, key=lambda hold: (hold.key, hold.from_ns))
     return sum(1 for first, then in pairwise(by_time) if first.key == then.key and then.from_ns < first.until_ns)

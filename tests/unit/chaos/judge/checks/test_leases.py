@@ -6,13 +6,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from chaos.history import LockHold
-from tests.unit.chaos.judge.checks.contests import BASE, Contest, broken, findings
+import pytest
+
+from chaos.history import History, LockHold, Mark
+from chaos.judge.findings import Verdict
+from tests.unit.chaos.judge.checks.contests import BASE, SECOND, Contest, broken, findings
 
 EARLY = "leases: none ends early"
 LATE = "leases: none outlives its time"
 ONCE = "leases: all keys go in one revision"
 LOCK = "locks: one holder at a time, by fencing token"
+AGAIN = "locks: somebody holds each again after a restore"
 
 
 def leased(*, lives_s: float = 2.3, renew: bool = True, new_term: bool = False, together: bool = True) -> Contest:
@@ -172,3 +176,54 @@ def test_a_lock_taken_while_another_holds_it_is_caught() -> None:
         then=[("put", f"{BASE}lock", "k3", "7")], results=[None],
     )  # fmt: skip
     assert "shared keys: compares are judged by the state they met" in broken(made.history())
+
+
+def after_a_restore(*held_s: float, outage: bool = False) -> History:
+    """Thirty seconds of load after a restore. The lock is held for a second from each of these times."""
+    made = Contest()
+    restored_ns = made.now_ns
+    for step in range(60):
+        made.lease_op("grant", 7)
+        made.ops[-1] = replace(made.ops[-1], part="lock")
+        if not (outage and 4 < step < 56):
+            made.put("other", str(step))
+        made.wait(0.48)
+    starts_ns = [restored_ns + int(at_s * SECOND) for at_s in (-2, *held_s)]
+    made.holds = [LockHold("q1", "queue", 1, 7, at_ns, at_ns + SECOND) for at_ns in starts_ns]
+    history = made.history()
+    history.marks = [restored_mark(restored_ns, 5, 10)]
+    return history
+
+
+def restored_mark(at_ns: int, snapshot_revision: int, revision: int) -> Mark:
+    detail = {"snapshot_revision": snapshot_revision, "revision": revision, "snapshot_began_ns": 0}
+    return Mark(act="live-restore", n=1, name="restored", at_ns=at_ns, detail=detail)
+
+
+@pytest.mark.parametrize(
+    ("held_s", "verdict"),
+    [((3, 12, 21), Verdict.PASS), ((), Verdict.FAIL), ((1,), Verdict.FAIL), ((12, 21), Verdict.FAIL)],
+    ids=["again and again", "never", "only once", "too late"],
+)
+def test_a_lock_must_keep_finding_holders_after_a_restore(held_s: tuple[float, ...], verdict: Verdict) -> None:
+    assert findings(after_a_restore(*held_s))[AGAIN].verdict is verdict
+
+
+def test_a_lock_needs_no_holder_during_an_outage_or_after_the_next_fault() -> None:
+    assert AGAIN not in broken(after_a_restore(outage=True))
+    history = after_a_restore(1)
+    history.marks.append(Mark(act="live-restore", n=1, name="fault", at_ns=5 * SECOND, detail={}))
+    assert findings(history)[AGAIN].verdict is Verdict.PASS
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_an_earlier_token_may_write_again_only_if_a_restore_has_removed_the_later_writes(is_lost: bool) -> None:
+    made, first, second = locked()
+    saved = first + 1 if is_lost else made.revision
+    made.revision += 100
+    restored = restored_mark(made.now_ns, saved, made.revision)
+    made.rows[f"{BASE}lock"] = replace(made.rows[f"{BASE}lock"], create_revision=first)
+    assert write(made, first, "1:c")
+    history = made.history()
+    history.marks = [restored]
+    assert any(f"under {second}" in text for text in findings(history)[LOCK].violations) is not is_lost
