@@ -64,7 +64,8 @@ class TargetChoice:
             urls = [await resolve_url(client, local, url, namespace) for url in self.urls]
         else:
             urls = [url for workload in workloads if (url := await service_url(client, local, workload))]
-        return Target(workloads, tuple(dict.fromkeys(urls)), all(wanted[name] > 1 for name in workloads))
+        is_replicated = all(wanted[name] > 1 for name in workloads)
+        return Target(workloads, tuple(dict.fromkeys(urls)), is_replicated, has_named_urls=bool(self.urls))
 
 
 NO_CHOICE: Final = TargetChoice()

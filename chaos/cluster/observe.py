@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Self
 
 from chaos.cluster.machine_cluster import MachineCluster
@@ -62,6 +62,7 @@ class ObservedPod:
     namespace: str = ""
     #: ``NAMESPACE/KIND/NAME`` of the target's workload that has this pod.
     workload: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +97,7 @@ def view(pod: Pod, workload: str = "") -> ObservedPod:
         starts_again=pod.spec.restartPolicy != "Never",
         namespace=pod.metadata.namespace,
         workload=workload,
+        labels=pod.metadata.labels,
     )
 
 

@@ -20,6 +20,9 @@ Selectors:
 A local cluster has as many zones as replicas. Zone i contains replica i, and the nodes are distributed over the zones
 in turn.
 
+``labels`` is a label selector as in ``kubectl -l``. Only the pods that match it count, or for ``node`` and
+``all-nodes`` only such nodes.
+
 ``mode`` limits how many of the matching names are chosen, with the terms of Chaos Mesh: one, all, fixed (``value`` of
 them), fixed-percent, random-max-percent. The random source chooses them, so the same seed gives the same choice.
 """
@@ -29,18 +32,21 @@ from __future__ import annotations
 import difflib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from chaos.cluster.observe import ObservedPod
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import Rand
+from controlplane.kube.selector_text import parse_label_selector
 
 __all__ = [
     "MODES",
+    "OF_NODES",
     "SELECTORS",
     "ObservedCluster",
     "TargetError",
+    "check_labels",
     "check_selector",
     "majority_of",
     "pick",
@@ -78,6 +84,9 @@ SELECTORS: Final[Mapping[str, str]] = {
     "victim": "one",
     "cluster": "all",
 }
+#: The selectors that ``labels`` can narrow: by the labels of nodes, and by those of pods.
+OF_NODES: Final = ("node", "all-nodes")
+_OF_PODS: Final = ("pod", "all-pods", "pod-of", "container", "node-of-pod", "busiest-node", "zone-of-pod")
 
 T = TypeVar("T")
 
@@ -115,6 +124,8 @@ class ObservedCluster:
     wanted_of: Mapping[str, int] = field(default_factory=dict)
     #: The victims of the active faults: first those whose replicas are down, then the newest.
     victims: tuple[str, ...] = ()
+    #: The labels of each node. They are read only for a fault that chooses nodes by them.
+    node_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
 
 def majority_of(size: int) -> int:
@@ -171,8 +182,34 @@ def check_selector(selector: str) -> None:
     )
 
 
+def check_labels(selector: str, labels: object) -> None:
+    """Raise ConfigError unless ``labels`` is a label selector that can narrow this target."""
+    if not isinstance(labels, str) or not labels.strip():
+        raise ConfigError(f"labels {labels!r}: must be a selector as for kubectl -l, such as role=primary")
+    if ("pod-of" if selector.startswith("pod-of/") else selector) not in (*_OF_PODS, *OF_NODES):
+        raise ConfigError(f"labels cannot narrow the target {selector!r}; use {', '.join((*_OF_PODS, *OF_NODES))}")
+    try:
+        parse_label_selector(labels)
+    except StatusError as error:
+        raise ConfigError(error.message) from error
+
+
+def _with_labels(seen: ObservedCluster, selector: str, labels: str) -> ObservedCluster:
+    check_labels(selector, labels)
+    matches = parse_label_selector(labels)
+    if selector in OF_NODES:
+        return replace(seen, nodes=tuple(name for name in seen.nodes if matches(seen.node_labels.get(name, {}))))
+    return replace(seen, pods=tuple(pod for pod in seen.pods if matches(pod.labels)))
+
+
 def resolve(
-    seen: ObservedCluster, selector: str, rand: Rand, *, mode: str | None = None, value: int = 0
+    seen: ObservedCluster,
+    selector: str,
+    rand: Rand,
+    *,
+    mode: str | None = None,
+    value: int = 0,
+    labels: str | None = None,
 ) -> tuple[str, ...]:
     """Resolve a selector to at least one name. Only the selector ``cluster`` gives none.
 
@@ -181,7 +218,10 @@ def resolve(
         ConfigError: the selector, the mode or its value is invalid.
     """
     check_selector(selector)
-    found = _candidates(seen, selector, rand)
+    found = _candidates(seen if labels is None else _with_labels(seen, selector, labels), selector, rand)
+    if not found and labels is not None:
+        among = "node" if selector in OF_NODES else f"Ready pod of {', '.join(seen.wanted_of) or 'the workload'}"
+        raise TargetError(f"target {selector!r}: no {among} has the labels {labels!r} now")
     if not found and selector.startswith(("pod/", "container/")):
         name = selector.split("/")[1]
         if same := [pod.name for pod in seen.pods if pod.name == f"{name}.{pod.namespace}"]:

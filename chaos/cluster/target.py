@@ -52,6 +52,7 @@ class Target:
         is_replicated: each workload wanted several pods when the target was chosen.
         counts: the wanted pods of each workload whose kind has no known field for them, such as a custom resource.
         facts: workload -> the fields of its ``RecordedWorkload`` that the API does not show.
+        has_named_urls: the user has named the URLs, so they get requests in every experiment.
     """
 
     workloads: tuple[WorkloadName, ...]
@@ -59,6 +60,7 @@ class Target:
     is_replicated: bool = field(default=False, compare=False)
     counts: Mapping[WorkloadName, int] = field(default_factory=dict, compare=False)
     facts: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, compare=False)
+    has_named_urls: bool = field(default=False, compare=False)
 
     @property
     def is_default(self) -> bool:

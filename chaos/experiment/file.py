@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos.cluster.machine_cluster import MACHINES_MAX
-from chaos.cluster.selectors import MODES, check_selector
+from chaos.cluster.selectors import MODES, check_labels, check_selector
 from chaos.cluster.undo import JSON
 from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own, without_values
 from chaos.experiment.reader import ValueReader, near
@@ -309,6 +309,9 @@ class _ExperimentReader(ProviderReader):
         if func not in known:
             self.refuse(f"{where}.func", f"{func!r}: unknown{near(func, known)}")
         arguments = self._arguments(provider.get("arguments") or {}, func, known[func], f"{where}.arguments")
+        if "labels" in arguments:
+            target = arguments.get("target") or self._catalogue.faults[func.replace("_", "-")]
+            self._labels(str(target), arguments["labels"], f"{where}.arguments.labels")
         if func == CHECK_PASSES:
             self.require_permission(f"{where}.func", f"{func} runs a command")
             self.text(arguments.get("command"), f"{where}.arguments.command")
@@ -338,6 +341,12 @@ class _ExperimentReader(ProviderReader):
     def _selector(self, value: Any, where: str) -> None:
         try:
             check_selector(str(value))
+        except ConfigError as error:
+            self.refuse(where, str(error))
+
+    def _labels(self, target: str, labels: Any, where: str) -> None:
+        try:
+            check_labels(target, labels)
         except ConfigError as error:
             self.refuse(where, str(error))
 
@@ -381,6 +390,8 @@ class _ExperimentReader(ProviderReader):
             self._selector(target, f"{where}.target")
         params = self.mapping(raw.get("params") or {}, f"{where}.params")
         self._arguments(params, fault, self._catalogue.actions[fault.replace("-", "_")], f"{where}.params")
+        if "labels" in params:
+            self._labels(target, params["labels"], f"{where}.params.labels")
         return FaultChoice(
             fault=fault,
             weight=self.number(raw.get("weight", 1), f"{where}.weight", 0.0, 1000.0),

@@ -36,12 +36,16 @@ _LOADS_OF: Final = {
 
 
 def retargeted(experiment: Experiment, target: Target) -> Experiment:
-    """Return the experiment with the load ``urls`` instead of ``http``, or with neither if the target has no URLs. For
-    the default target, the experiment stays as it is."""
-    settings, has_urls = experiment.settings, bool(target.urls)
-    if target.is_default or "http" not in settings.workload:
+    """Return the experiment with the load ``urls`` instead of ``http``, or with neither if the target has no URLs. URLs
+    that the user has named get that load in any case. For the default target, the experiment stays as it is."""
+    settings = experiment.settings
+    has_urls = bool(target.urls)
+    workload = settings.workload
+    if target.has_named_urls and "urls" not in workload:
+        workload += ("http",)
+    if target.is_default or "http" not in workload:
         return experiment
-    parts = ("urls" if part == "http" else part for part in settings.workload if has_urls or part != "http")
+    parts = ("urls" if part == "http" else part for part in workload if has_urls or part != "http")
     budgets = {name: value for name, value in settings.budgets.items() if name != "requests_failed"}
     if has_urls and not any(name.startswith("urls_") for name in budgets):
         budgets |= _url_budgets(experiment, target)

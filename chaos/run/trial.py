@@ -10,14 +10,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod, compare, containers_of_pods, processes_of_pods
-from chaos.cluster.selectors import TargetError, resolve
+from chaos.cluster.selectors import OF_NODES, TargetError, resolve
 from chaos.cluster.target import TargetUrl
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, Entry, FaultError, ImpossibleError, Injection
+from chaos.cluster.workloads import list_messages
 from chaos.experiment.file import Catalogue
 from chaos.faults import REGISTRY, fault_named, missing
 from chaos.history import Mark, Recorder
@@ -25,6 +26,7 @@ from chaos.run.observers import ReplicaObserver
 from chaos.workload.load import Load
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
+from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["COMMON", "ActiveFault", "BlastRadiusError", "PodCensus", "Trial", "catalogue_of", "undo_entry"]
 
@@ -32,6 +34,7 @@ POLL_S: Final = 0.02
 #: Arguments that every fault accepts in addition to its own parameters.
 COMMON: Final[Mapping[str, str]] = {
     "target": "a target: leader, follower, majority, node, zone, pod/NAME, …",
+    "labels": "choose only among pods or nodes with these labels, as in kubectl -l",
     "mode": "one, all, fixed, fixed-percent, random-max-percent",
     "value": "number or percentage of targets, for the mode",
     "for_s": "seconds until it is undone; default: at the end of the trial",
@@ -121,14 +124,17 @@ class Trial:
         why = missing(self.cluster, fault)
         if why is not None:
             raise ImpossibleError(f"{name} is not possible here: {why}")
-        seen = await self.cluster.look()
+        selector = str(arguments.get("target") or fault.target or "cluster")
+        labels = arguments.get("labels")
+        nodes = await list_messages(self.cluster.client, Node) if labels and selector in OF_NODES else []
+        seen = replace(await self.cluster.look(), node_labels={n.metadata.name: n.metadata.labels for n in nodes})
         # There must be no await between here and the write to the undo list. Otherwise two faults that start at the
         # same time could each count the other's victim as part of the majority.
         source = rand or self.rand
         params = {key: value for key, value in arguments.items() if key not in COMMON}
-        selector = str(arguments.get("target") or fault.target or "cluster")
-        mode, value = arguments.get("mode"), int(arguments.get("value") or 0)
-        return fault.plan(self.cluster, resolve(seen, selector, source, mode=mode, value=value), params, source)
+        value = int(arguments.get("value") or 0)
+        victims = resolve(seen, selector, source, mode=arguments.get("mode"), value=value, labels=labels)
+        return fault.plan(self.cluster, victims, params, source)
 
     async def inject(
         self, name: str, arguments: Mapping[str, JSON], rand: Rand | None = None, *, is_random: bool = False

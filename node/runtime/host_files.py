@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import logging
 import os
 import sys
@@ -13,7 +14,7 @@ from controlplane.base.directories import put_link
 from node.layout import Layout
 from node.runtime.base import ContainerConfig, CreateError, Mount
 
-__all__ = ["mounts_of", "prepare"]
+__all__ = ["is_hidden", "mounts_of", "prepare"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -79,6 +80,15 @@ def mounts_of(layout: Layout, uid: str, config: ContainerConfig) -> Sequence[Mou
         below = {one.path: one for one in cover} | below
     inner = [path for path in below if path != str(own) and own in Path(path).parents]
     return [Mount(_TMP, layout.tmp(uid)), *(below[path] for path in below if path not in inner), *config.mounts]
+
+
+def is_hidden(config: ContainerConfig, error: str) -> bool:
+    """Whether a container did not find its program, although the host has it in /tmp."""
+    program = config.argv[0]
+    places = [config.working_dir] if "/" in program else config.env.get("PATH", "").split(os.pathsep)
+    paths = [Path(place, program) for place in places]
+    is_missing = error == f"cannot run {program!r}: {os.strerror(errno.ENOENT)}"
+    return is_missing and any(path.is_relative_to(_TMP) and os.path.exists(path) for path in paths)
 
 
 def _link(own_dir: Path, inside: str, links: Mapping[str, Path], *, mounted: bool) -> None:

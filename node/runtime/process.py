@@ -513,6 +513,8 @@ class ProcessRuntime:
                 run.send_signal(signal.SIGKILL)
                 await run.ended.wait()
             where = "in the image" if run.root else "on this host"
+            if run.record.namespaces and not run.root and host_files.is_hidden(config, why):
+                where = "in the pod's own /tmp, which hides the host's; move the program, or mount it with hostPath"
             self._set_ended(run, START_ERROR_EXIT_CODE, 0, "StartError", f"{why} (looked for {where})")
 
     def _record_start(self, run: ContainerRun, config: ContainerConfig, pid: int, open_files_max: int = 0) -> None:

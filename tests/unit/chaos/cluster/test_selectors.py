@@ -137,3 +137,40 @@ def test_one_container_of_a_pod_is_named_or_any_of_the_workload() -> None:
         resolve(seen, "container/web-9/web", SeededRand(1))
     with pytest.raises(ConfigError, match="must be container/POD/NAME"):
         resolve(seen, "container/web-0", SeededRand(1))
+
+
+LABELLED = replace(
+    SEEN,
+    pods=tuple(replace(pod, labels={"role": "primary" if pod.name == "web-3" else "standby"}) for pod in PODS),
+    node_labels={"node-1": {"disk": "ssd"}, "node-3": {"disk": "ssd"}},
+)
+
+
+@pytest.mark.parametrize(
+    ("selector", "labels", "want"),
+    [
+        ("pod", "role=primary", {"pod/web-3"}),
+        ("all-pods", "role notin (primary)", {"pod/web-0", "pod/web-1", "pod/web-2", "pod/web-4"}),
+        ("node-of-pod", "role=primary", {"node-2"}),
+        ("zone-of-pod", "role=primary", {"r2", "node-2"}),
+        ("all-nodes", "disk=ssd", {"node-1", "node-3"}),
+        ("node", "!disk", {"node-2"}),
+    ],
+)
+def test_labels_narrow_the_victims(selector: str, labels: str, want: set[str]) -> None:
+    assert set(resolve(LABELLED, selector, SeededRand(1), labels=labels)) == want
+
+
+@pytest.mark.parametrize(
+    ("selector", "labels", "message"),
+    [
+        ("pod", "role=witness", "no Ready pod of the workload has the labels 'role=witness'"),
+        ("node", "role=primary", "no node has the labels"),
+        ("leader", "role=primary", "labels cannot narrow the target 'leader'"),
+        ("pod", "role in primary", "unable to parse label selector"),
+        ("all-pods", "", "must be a selector"),
+    ],
+)
+def test_labels_that_choose_nothing_are_refused(selector: str, labels: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        resolve(LABELLED, selector, SeededRand(1), labels=labels)

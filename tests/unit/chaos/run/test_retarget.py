@@ -67,3 +67,15 @@ def test_the_target_decides_which_budgets_are_unused(target: Target, budgets: li
 def test_included_experiments_use_all_their_budgets() -> None:
     known = catalogue()
     assert [(name, text) for name in names() for text in unused_budgets(read(name, known), DEFAULT_TARGET)] == []
+
+
+def test_a_named_url_gets_requests_although_the_experiment_has_no_http_load() -> None:
+    """Regression: with ``workload: [kv, lock]``, ``--url`` silently got no load."""
+    found = read("leader-kill", catalogue())
+    found = replace(found, settings=replace(found.settings, workload=("kv", "lock")))
+    target = replace(CART, has_named_urls=True)
+    experiment = retargeted(found, target)
+    assert experiment.settings.workload == ("kv", "lock", "urls")
+    assert experiment.settings.budgets["urls_failed"] == 0
+    assert retargeted(experiment, target) == experiment
+    assert retargeted(found, CART) is found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -100,6 +101,15 @@ async def test_tmp_is_the_pods_own_and_the_rest_the_hosts(host: Host) -> None:
     assert await host.prints(f"echo mine > {mine}; stat -c %i /etc/passwd") == f"{inode}\n"
     assert not mine.exists()
     assert await host.prints(f"cat {mine}") == "mine\n", "the next container of the pod sees it"
+
+
+async def test_a_program_in_the_hosts_tmp_is_reported_as_hidden(host: Host) -> None:
+    """Regression: the message was only "No such file", although the file existed."""
+    with tempfile.NamedTemporaryFile(dir="/tmp") as program:
+        hidden = await host.runtime.wait((await run(host.runtime, program.name)).id)
+    assert "looked for in the pod's own /tmp, which hides the host's; move the program" in hidden.message
+    absent = await host.runtime.wait((await run(host.runtime, program.name, attempt=1)).id)
+    assert absent.message.endswith("No such file or directory (looked for on this host)")
 
 
 async def test_a_limit_of_open_files_is_the_programs_and_not_that_of_its_mounts(host: Host) -> None:
