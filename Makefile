@@ -146,7 +146,10 @@ chaos: setup ## Run the standard chaos experiments; about 10 minutes
 ## ONLY="NAME ..."         only these experiments
 ## REPEAT=N                trials of each experiment
 ## SEED=N                  repeat the faults of an earlier run
-	@$(BIN)/qd chaos all $(CHAOS_UP) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(foreach name,$(ONLY),--only $(name))
+## PROMETHEUS=1            also judge the alerts and metrics
+## RULES="FILE ..."        the same, with your own rules
+	@$(BIN)/qd chaos all $(CHAOS_UP) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(foreach name,$(ONLY),--only $(name)) \
+	  $(if $(filter-out 0 off no,$(PROMETHEUS)),--prometheus) $(RULES:%=--rules %)
 
 soak: setup ## Inject random faults until a check fails; takes SEED too
 ## HOURS=1                 the longest duration

@@ -47,6 +47,8 @@ from chaos.run.describe import describe_experiment, dry_run, faults_as_table, fa
 from chaos.run.display import Display, timed_printer
 from chaos.run.interruption import interruptible
 from chaos.run.machines import temporary_machines
+from chaos.run.monitoring import Monitoring
+from chaos.run.prometheus import hurried
 from chaos.run.retarget import retargeted, unused_budgets
 from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
@@ -74,6 +76,7 @@ from controlplane.cli.tables import table
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.local.prometheus import find_program
 from controlplane.local.spec import HOSTS, STORE_VARIABLE, STORES
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 
@@ -117,6 +120,29 @@ def _seed(function: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
         "--seed", type=click.IntRange(0, _SEED_MAX), help="Repeat the choices of an earlier run: victims and times."
     )(function)
+
+
+def _prometheus(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that :func:`_monitoring` reads."""
+    for option in (
+        click.option(
+            "--rules", multiple=True, type=click.Path(exists=True, dir_okay=False, path_type=Path),
+            help="Like --prometheus, but with this file of rules instead of Quarterdeck's; repeatable.",
+        ),
+        click.option("--prometheus", is_flag=True, help="Run Prometheus, and also judge its alerts and metrics."),
+    ):  # fmt: skip
+        function = option(function)
+    return function
+
+
+def _monitoring(prometheus: bool, rules: Sequence[Path], slack: float) -> Monitoring | None:
+    """Return the options for Prometheus, if it is wanted. Raises ConfigError before a cluster is started."""
+    if not (prometheus or rules):
+        return None
+    find_program()
+    for path in rules:
+        hurried(path)
+    return Monitoring(tuple(rules), slack)
 
 
 def _agents(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -246,6 +272,7 @@ async def demo(
     help="Number of trials of each experiment.",
 )
 @click.option("--only", multiple=True, metavar="NAME", help="Run only this experiment of the set; repeatable.")
+@_prometheus
 @output_option
 @click.pass_context
 @coroutine
@@ -258,6 +285,8 @@ async def run_all(
     repeat: int,
     only: Sequence[str],
     output: str,
+    prometheus: bool = False,
+    rules: Sequence[Path] = (),
     **wanted: Any,
 ) -> None:
     """Run the standard set of experiments one after the other, and print a table of the results.
@@ -266,9 +295,10 @@ async def run_all(
     """
     began = time.monotonic()
     chosen = _patient(_of_the_set(only), slack)  # unknown names are refused before a cluster is started
+    monitoring = _monitoring(prometheus, rules, slack)
     cluster = await _started(settings_of(context), **wanted)
     verdict = await interruptible(
-        _play(lambda *_: nullcontext(cluster), chosen, _chosen(seed), repeat, _rates(rate, slack), output)
+        _play(lambda *_: nullcontext(cluster), chosen, _chosen(seed), repeat, _rates(rate, slack), output, monitoring)
     )
     err.print(f"finished after {time.monotonic() - began:.0f} s; the cluster is still running")
     context.exit(EXIT_CODES[verdict])
@@ -318,6 +348,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 )
 @_target
 @click.option("--allow-commands", is_flag=True, help="Let experiments run their own commands and Python functions.")
+@_prometheus
 @_agents
 @click.option(
     "--repeat",
@@ -350,6 +381,8 @@ async def run(
     standard: bool = False,
     is_dry: bool = False,
     verbose: bool = False,
+    prometheus: bool = False,
+    rules: Sequence[Path] = (),
     **application: Any,
 ) -> None:
     """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load.
@@ -368,6 +401,9 @@ async def run(
     on_machines = [e.name for e in chosen if e.settings.machines]
     if release and len(on_machines) < len(chosen):
         raise ConfigError("--release is only for experiments that create their own machines, as those of --machines")
+    if (prometheus or rules) and (on_machines or agents):
+        raise ConfigError("--prometheus and --rules need the local cluster, not test machines or --agents")
+    monitoring = _monitoring(prometheus, rules, slack)
     if on_machines and agents:
         raise ConfigError(f"{on_machines[0]} creates its own machines, so it cannot run with --agents")
     if on_machines and choice.names_application:
@@ -383,6 +419,9 @@ async def run(
             chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
         target = await _found(choice, local)
         _warn_of_ignored_keys(chosen, target)
+        for each in chosen:
+            if each.settings.alerts and monitoring is None and each.name not in experiments.names():
+                _note(f"warning: {each.name}: its alerts are judged only with --prometheus")
         if is_dry and local is not None:
             await _show_plans(local, chosen, _chosen(seed), target, output)
             return
@@ -395,7 +434,9 @@ async def run(
             return temporary_machines(root, each.settings.machines, release=release or "", say=say, is_fleet=is_fleet)
 
         rates, brief = _rates(rate, slack), output == "table" and not verbose
-        verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, rates, output, target, brief))
+        verdict = await interruptible(
+            _play(cluster_for, chosen, _chosen(seed), repeat, rates, output, monitoring, target, brief)
+        )
     context.exit(EXIT_CODES[verdict])
 
 
@@ -419,6 +460,7 @@ async def _play(
     repeat: int,
     rates: Rates,
     output: str,
+    monitoring: Monitoring | None = None,
     target: Target = DEFAULT_TARGET,
     brief: bool = False,
 ) -> Verdict:
@@ -439,7 +481,7 @@ async def _play(
         async with cluster_for(each, say) as cluster:
             found = await run_experiments(
                 cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=say, display=display,
-                target=DEFAULT_TARGET if each.settings.machines else target,
+                target=DEFAULT_TARGET if each.settings.machines else target, monitoring=monitoring,
             )  # fmt: skip
         reports.append(found.report)
         verdicts.append(found.verdict)

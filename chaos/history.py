@@ -206,6 +206,7 @@ class Mark:
     - ``healed``: id, proof. If ``proof.bit`` is false, the fault had no effect.
     - ``recovered``, ``observed``, ``restored``, ``load-recovered``, ``run-ended``.
     - ``rate``, ``size``: see ``chaos.judge.autoscaling``.
+    - ``monitored``: see ``chaos.judge.alerts``.
     - ``impossible``: reason.
     - ``deviated``: what, text.
     - ``logged-errors``: errors. These are the tracebacks and internal errors in logs that no trial declared.

@@ -4,7 +4,7 @@ Start with ``cluster``, whose object all faults and probes get. ``target`` names
 finds it from a user's options, ``addresses`` resolves its URLs, and ``workloads`` observes its pods. ``selectors``
 turns the targets of faults into names. ``undo`` keeps the list of what must be undone, which is on disk before a fault
 is injected. ``links`` and ``shaper`` break links, and ``cuts`` has the links that users cut themselves.
-``proxies`` orders faults of Services.
+``proxies`` orders faults of Services. ``commands`` runs ``qd``, and ``saved`` reads how far the backups reach.
 
 ``observe`` reads the leader, the pods and the processes, and ``managers`` finds the manager processes. ``remote``
 reaches a cluster on other machines through chaos agents. ``kubelet_machine`` is a test host for Kubernetes' kubelet.

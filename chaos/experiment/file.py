@@ -24,6 +24,7 @@ from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own, w
 from chaos.experiment.reader import ValueReader, near
 from chaos.experiment.runtime import FREQUENCY_S_MIN, Strategies, read_runtime
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
+from chaos.judge.alerts import ExpectedAlert
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
 from chaos.workload.load import MACHINE_PARTS, PARTS
@@ -429,7 +430,7 @@ BUDGETS: Final = (
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
-    "nodes_min", "machines", "cores_min", "provokes",
+    "nodes_min", "machines", "cores_min", "provokes", "alerts",
 )  # fmt: skip
 
 
@@ -450,6 +451,7 @@ class ExperimentSettings:
         cores_min: the cores that the experiment needs to meet its budgets. With fewer, it runs after a warning.
         provokes: regular expressions for the tracebacks and internal errors that the faults are meant to cause. Any
             other one in the log of a process fails the run.
+        alerts: the alerts that must or may fire in a run with Prometheus.
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)
@@ -465,6 +467,7 @@ class ExperimentSettings:
     app: Mapping[str, str] = field(default_factory=dict)
     cores_min: int = 1
     provokes: tuple[str, ...] = ()
+    alerts: tuple[ExpectedAlert, ...] = ()
 
 
 def _our_extension(reader: ValueReader, value: Any) -> tuple[str, dict[str, Any]]:
@@ -479,6 +482,17 @@ def _our_extension(reader: ValueReader, value: Any) -> tuple[str, dict[str, Any]
         else:
             reader.ignored.append(where)
     return found
+
+
+def _expected_alert(reader: ValueReader, value: Any, where: str) -> ExpectedAlert:
+    raw = reader.mapping(value, where)
+    reader.keys(raw, where, ("alert", "labels", "optional"))
+    labels = reader.mapping(raw.get("labels") or {}, f"{where}.labels")
+    return ExpectedAlert(
+        reader.text(raw.get("alert"), f"{where}.alert"),
+        {key: reader.text(text, f"{where}.labels.{key}") for key, text in labels.items()},
+        reader.yes_or_no(raw.get("optional", False), f"{where}.optional"),
+    )
 
 
 def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
@@ -519,7 +533,9 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
             reader.refuse(f"{where}.workload", f"{part!r}: test machines have only {', '.join(MACHINE_PARTS)}")
         if not machines and part in {*PATH_PARTS, "fleet"}:
             reader.refuse(f"{where}.workload", f"{part!r}: needs test machines; add `machines: 3`")
+    alerts = reader.items(raw.get("alerts"), f"{where}.alerts")
     return ExperimentSettings(
+        alerts=tuple(_expected_alert(reader, item, f"{where}.alerts[{n}]") for n, item in enumerate(alerts)),
         budgets=budgets,
         machines=machines,
         workload=workload or (("kv", "watch", "paths") if machines else ExperimentSettings().workload),

@@ -67,3 +67,6 @@ extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 15.0}
     allow-quorum-loss: true
+    alerts:
+      - {alert: QuarterdeckNoMajority, optional: true}
+      - {alert: QuarterdeckNoLeader, optional: true}

@@ -62,3 +62,6 @@ extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 1.5}
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckDiskRefuses, labels: {replica: $victim}, optional: true}
+      - {alert: QuarterdeckNoLeader, labels: {replica: $victim}, optional: true}

@@ -46,6 +46,9 @@ method:
         within_s: 10
     pauses:
       after: 3
+  - type: probe
+    name: with Prometheus, the alerts fire
+    provider: {type: python, module: chaos.ctk.probes, func: alerts_fire}
   - type: action
     name: undo the faults
     provider:
@@ -72,3 +75,7 @@ extensions:
     budgets: {write_gap_s: 4.0, leases_failed: 20}
     workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckDiskRefuses, labels: {replica: $victim}}
+      - {alert: QuarterdeckNoLeader, labels: {replica: $victim}, optional: true}
+      - {alert: QuarterdeckProblem, labels: {cause: disk_full, name: $victim}, optional: true}

@@ -80,3 +80,6 @@ extensions:
     workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3
     nodes_min: 3
+    alerts:
+      - {alert: QuarterdeckNoLeader, labels: {replica: $victim}, optional: true}
+      - {alert: QuarterdeckDiskRefuses, labels: {replica: $victim}, optional: true}

@@ -64,3 +64,5 @@ extensions:
     budgets: {write_gap_s: 4.0, leases_failed: 20}
     workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckNoLeader, labels: {replica: $victim}, optional: true}

@@ -48,6 +48,9 @@ method:
         within_s: 10
     pauses:
       after: 8
+  - type: probe
+    name: with Prometheus, the alerts fire
+    provider: {type: python, module: chaos.ctk.probes, func: alerts_fire}
   - type: action
     name: undo the faults
     provider:
@@ -74,3 +77,5 @@ extensions:
     budgets: {write_gap_s: 4.0, leader_s: 3.0, leases_failed: 20}
     workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckNoLeader, labels: {replica: $victim}}

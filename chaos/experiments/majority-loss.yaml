@@ -45,6 +45,9 @@ method:
       func: no_write_acknowledged
     pauses:
       after: 1
+  - type: probe
+    name: with Prometheus, the alerts fire
+    provider: {type: python, module: chaos.ctk.probes, func: alerts_fire}
   - type: action
     name: restart the replicas
     provider:
@@ -79,3 +82,7 @@ extensions:
     budgets: {downtime: true, converged_s: 20}
     allow-quorum-loss: true
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckNoMajority}
+      - {alert: QuarterdeckNoLeader}
+      - {alert: QuarterdeckReplicaDown, labels: {replica: $victim}}

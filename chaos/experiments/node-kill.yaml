@@ -44,6 +44,9 @@ method:
       func: pods_ready_elsewhere
       arguments:
         within_s: 30
+  - type: probe
+    name: with Prometheus, the alerts fire
+    provider: {type: python, module: chaos.ctk.probes, func: alerts_fire}
   - type: action
     name: undo the faults
     provider:
@@ -69,3 +72,5 @@ extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 1.0, replaced_s: 10.0}
     nodes_min: 2
+    alerts:
+      - {alert: QuarterdeckProblem, labels: {cause: node_not_ready, kind: Node, name: $victim}}

@@ -71,3 +71,6 @@ extensions:
   - name: quarterdeck
     budgets: {downtime: true, converged_s: 20}
     allow-quorum-loss: true
+    alerts:
+      - {alert: QuarterdeckNoMajority, optional: true}
+      - {alert: QuarterdeckNoLeader, optional: true}

@@ -75,3 +75,6 @@ extensions:
   - name: quarterdeck
     budgets: {downtime: true, first_write_s: 15.0}
     allow-quorum-loss: true
+    alerts:
+      - {alert: QuarterdeckNoMajority, optional: true}
+      - {alert: QuarterdeckNoLeader, optional: true}

@@ -74,3 +74,5 @@ extensions:
     budgets: {write_gap_s: 4.0, leader_s: 3.0, leases_failed: 20}
     workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckNoLeader, labels: {replica: $victim}, optional: true}

@@ -45,3 +45,7 @@ extensions:
     workload: [kv, watch, http, txn]
     store: etcd
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckNoMajority, optional: true}
+      - {alert: QuarterdeckNoLeader, optional: true}
+      - {alert: QuarterdeckProblem, labels: {cause: etcd_member_down}, optional: true}

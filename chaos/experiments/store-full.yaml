@@ -41,3 +41,5 @@ extensions:
     workload: [kv, watch, http, txn]
     store: etcd
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckProblem, labels: {cause: etcd_full}, optional: true}

@@ -26,6 +26,9 @@ method:
     tolerance: true
     provider: {type: python, module: chaos.ctk.probes, func: no_write_acknowledged}
     pauses: {after: 10}
+  - type: probe
+    name: with Prometheus, the alerts fire
+    provider: {type: python, module: chaos.ctk.probes, func: alerts_fire}
   - type: action
     name: undo the faults
     provider: {type: python, module: chaos.ctk.actions, func: heal}
@@ -44,3 +47,7 @@ extensions:
     workload: [kv, watch, http, txn]
     store: etcd
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckNoMajority}
+      - {alert: QuarterdeckProblem, labels: {cause: etcd_member_down, severity: critical}}
+      - {alert: QuarterdeckNoLeader, optional: true}

@@ -5,7 +5,7 @@ Start with ``fault``, which has their base class.
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
 - Calls between pods: ``services``, ``dependency``.
 - Test machines: ``machines``, ``machine_pods``, ``half_dead``, ``owner``.
-- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``, ``etcd``.
+- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``backups``, ``namespaces``, ``etcd``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
 
 ``cloud_settings`` changes and restores ``cloud.yaml`` for ``autoscaling``. ``added_nodes`` removes nodes again.
@@ -22,6 +22,7 @@ from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
 from chaos.faults import (
     autoscaling,
+    backups,
     clocks,
     dependency,
     disks,
@@ -65,6 +66,7 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         objects,
         poison,
         state,
+        backups,
         etcd,
         kubelets,
         floods,

@@ -1,5 +1,5 @@
-"""Faults of membership: a member loses its disk and is replaced, a member leaves, a member joins for a while, all
-replicas restart one after the other, or the leader transfers its leadership.
+"""Faults of membership: a member loses its disk or its state and is replaced, a member leaves, a member joins for a
+while, all replicas restart one after the other, or the leader transfers its leadership.
 
 All use the cluster's own membership changes: a new member joins as a learner and is promoted when it has caught up.
 Undoing starts from the current members, so it can be repeated after any interruption.
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +17,14 @@ from chaos import releases
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError, Injection, Undo
+from chaos.faults.disks import until_dead
 from chaos.faults.fault import Fault, known
 from chaos.faults.process import start
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.members_client import MembersClient
+from controlplane.local import damage
 from controlplane.pb.etcd import rpc_pb2
 
 __all__ = ["FAULTS"]
@@ -29,6 +32,7 @@ __all__ = ["FAULTS"]
 _SERVE_TIMEOUT_S: Final = 30.0
 _CHANGE_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.05
+_FORGED_KEY: Final = b"/chaos/forged"
 
 
 class MemberReplace(Fault):
@@ -58,6 +62,30 @@ class MemberReplace(Fault):
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         await _rejoin(cluster, undo.args["replace"], int(undo.args["old_id"]))
+
+
+class Diverge(MemberReplace):
+    """The state of a replica silently differs from that of the others."""
+
+    name = "diverge"
+    doc = "change a value in a replica's log, with valid checksums, and wait until it stops; healing replaces it"
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        planned = super().plan(cluster, targets, params, rand)
+        return replace(planned, says=f"kill -9 {targets[0]}, and restart it with another value in its log")
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        name = injection.victims[0]
+        value = cluster.rand.token(16)
+        await cluster.kv.put(_FORGED_KEY, value)
+        await cluster.kv.delete(_FORGED_KEY)  # no client reads the wrong value, but the hash of the state keeps it
+        await cluster.replicas.until_caught_up(_SERVE_TIMEOUT_S, lambda: None)
+        await run_in_thread(cluster.local.kill, name)
+        if not await run_in_thread(damage.forge, cluster.local.replica_dir(name), value, bytes(len(value))):
+            raise FaultError(f"the log of {name} does not contain the test's write; repeat the experiment")
+        await start(cluster, name)
+        await until_dead(cluster, name, "has another state, and the cluster has not noticed")
+        return {}
 
 
 class MemberRemove(Fault):
@@ -228,7 +256,9 @@ class MoveLeader(Fault):
         """This fault needs no undo: any replica may lead."""
 
 
-FAULTS: Final[tuple[Fault, ...]] = (MemberReplace(), MemberRemove(), MemberAdd(), RollingRestart(), MoveLeader())
+FAULTS: Final[tuple[Fault, ...]] = (
+    MemberReplace(), Diverge(), MemberRemove(), MemberAdd(), RollingRestart(), MoveLeader(),
+)  # fmt: skip
 
 
 async def restart(cluster: TestCluster, name: str) -> None:

@@ -6,19 +6,15 @@ has succeeded.
 
 from __future__ import annotations
 
-import asyncio
 import math
-import os
 import shutil
-import signal
-import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.machines import own_environment, qd_program
+from chaos.cluster.commands import run_qd
 from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, known
 from controlplane.base.errors import ConfigError
@@ -46,7 +42,6 @@ _KEPT_KINDS: Final = (
     "Backup",
 )
 _KEPT: Final = (("Service", "kubernetes"), ("ServiceAccount", "default"), ("ConfigMap", "kube-root-ca.crt"))
-_COMMAND_S: Final = 300.0
 _DELETED_S: Final = 120.0
 _POLL_S: Final = 0.25
 #: The time in which changes of objects reach the backup.
@@ -142,25 +137,10 @@ async def _doomed_volumes(http: HttpClient, namespace: str) -> list[str]:
 
 async def _qd(cluster: TestCluster, *words: str) -> str:
     """Run a command of ``qd`` on the cluster. Return an empty string, or the end of its output if it failed."""
-    local, admin = cluster.local, cluster.local.pki.admin.absolute()
-    process = await asyncio.create_subprocess_exec(
-        qd_program(), "--folder", local.root, "--endpoints", ",".join(local.spec.endpoints),
-        "--ca", admin.ca, "--cert", admin.cert, "--key", admin.key, *words,
-        env=own_environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        start_new_session=True,
-    )  # fmt: skip
-    shown = f"`qd {' '.join(words[:2])}`"
-    try:
-        async with asyncio.timeout(_COMMAND_S):
-            output, _ = await process.communicate()
-    except TimeoutError:
-        return f"{shown} did not end within {_COMMAND_S:g} s"
-    finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-    return f"{shown} failed: {output.decode(errors='replace').strip()[-600:]}" if process.returncode else ""
+    admin = cluster.local.pki.admin.absolute()
+    options = [f"--endpoints={','.join(cluster.local.spec.endpoints)}"]
+    options += [f"--ca={admin.ca}", f"--cert={admin.cert}", f"--key={admin.key}"]
+    return await run_qd(cluster.local, *words, options=options)
 
 
 FAULTS: Final[tuple[Fault, ...]] = (RestoreNamespace(),)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from chaos.history import KEYED, History, Mark, Op
+from chaos.judge.alerts import TrialAlerts
 from chaos.judge.autoscaling import DEMAND, Surge
 from chaos.judge.availability import AvailabilitySecond, ClientResults, Timeline, Window, per_second, served
 from chaos.judge.budgets import TrialBudgets, budgets_of_old
@@ -24,6 +25,7 @@ from chaos.judge.control import against_control
 from chaos.judge.findings import Finding, Verdict, judge, speed_goal, worst
 from chaos.judge.fleet import FLEET, fleet_findings
 from chaos.judge.limits import check_history, check_trials
+from chaos.judge.metrics import data_at_risk_finding, failover_findings
 from chaos.judge.objects import Objects
 from chaos.judge.observed import observed_findings
 from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s, strain_findings
@@ -221,7 +223,7 @@ class _Trial:
         ops, stalls = self._timeline.touching(self.window), self._history.stalls
         found = served(ops, self.window, stalls)
         observed = self._last["observed"].detail if "observed" in self._last else {}
-        observed = {name: value for name, value in observed.items() if name not in ("autoscaling", PLAIN)}  # see below
+        observed = {name: value for name, value in observed.items() if name not in ("autoscaling", "alerts", PLAIN)}
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
         if not self._writes_steadily:  # without writes and reads, the whole trial would show as a gap
@@ -262,6 +264,10 @@ class _Trial:
             surge = Surge(ops, self._marks, self._budgets)
             findings += surge.findings(stalls)
             observed = {**observed, "autoscaling": surge.figures()} if surge.happened else observed
+        if "monitoring" in self._begin.detail and self._faults and "impossible" not in self._first:
+            judged, alerts = self._monitoring(ops)
+            findings += judged
+            observed = {**observed, "alerts": alerts}
         detail = self._begin.detail
         return TrialReport(
             self._experiment, self._n, (self.window.end_ns - self.window.begin_ns) / 1e9, found, observed, findings,
@@ -273,6 +279,17 @@ class _Trial:
             seconds=per_second(ops, self.window),
             store=self._history.header.store,
         )  # fmt: skip
+
+    def _monitoring(self, ops: Sequence[Op]) -> tuple[list[Finding], list[dict[str, Any]]]:
+        """Judge the alerts and the metrics. Return the findings, and the figures of the alerts."""
+        try:
+            alerts = TrialAlerts(self._marks)
+            findings = alerts.findings()
+            findings.append(data_at_risk_finding(self._history, ops, self._marks, alerts.slack))
+            findings += failover_findings(self._history, ops, self._marks, alerts.slack)
+            return findings, alerts.figures()
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise ConfigError(f"the marks of Prometheus in {self.name} are damaged: {error!r:.100}") from error
 
     def _unspoiled(self, ops: Sequence[Op]) -> list[Op]:
         """Return the operations as if those had succeeded whose failure a stall of the load explains."""

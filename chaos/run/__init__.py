@@ -16,6 +16,8 @@ the test machines of an experiment, and has their probes. ``retarget`` adapts an
 ``app_probes`` has the probes of a user's application. ``providers`` runs the user's own activities, with
 ``http_provider``, ``commands`` and ``python_child``. ``promql`` asks a Prometheus.
 
+``monitoring`` records the alerts and metrics of a temporary ``prometheus``, and ``alert_probes`` waits for them.
+
 ``interruption`` ends a run at a signal. ``watchdog`` outlives a killed runner, and then runs ``expiry``, which undoes
 the runner's faults.
 

@@ -19,6 +19,7 @@ from chaos.experiment.schedule import FaultChoice, FaultSchedule, ScheduledFault
 from chaos.faults import REGISTRY
 from chaos.faults import missing as missing_here
 from chaos.faults.state import restore
+from chaos.run.alert_probes import prometheus_restart
 from chaos.run.autoscaling import request_rate
 from chaos.run.overload import delete_noisy_account
 from chaos.run.probes import PROBES, store_leader
@@ -195,6 +196,7 @@ ACTIONS: Final[Mapping[str, Action]] = {
         request_rate,
         {"per_s": "requests per second, at most 200; 0 ends them"},
     ),
+    "prometheus_restart": Action("with --prometheus, restart it without data and targets", prometheus_restart, {}),
     "restore": Action("restore the lost control plane from the saved snapshot", _restore, {}),
 }
 

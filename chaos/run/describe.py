@@ -58,6 +58,8 @@ def describe_experiment(experiment: Experiment) -> str:
         )
     parts += _listed("rollbacks", [*(_activity(a) for a in experiment.rollbacks), "undo the remaining faults"])
     parts += _listed("judged by", [f"{name}: {value}" for name, value in settings.budgets.items()] or ["the defaults"])
+    alerts = [f"{one} {'may' if one.optional else 'must'} fire" for one in settings.alerts]
+    parts += _listed("alerts, with --prometheus", alerts)
     parts.append(f"load: {', '.join(settings.workload)}; steady load for {settings.steady_s:g} s before and after")
     parts.append(f"may cost the majority: {'yes' if settings.allow_quorum_loss else 'no'}")
     if settings.machines:

@@ -25,6 +25,7 @@ from chaos.faults import REGISTRY, missing
 from chaos.faults.services import ServiceFault
 from chaos.judge.budgets import TrialBudgets
 from chaos.run.actions import ACTIONS, play_schedule
+from chaos.run.alert_probes import alerts_end
 from chaos.run.overload import observing_strain
 from chaos.run.probes import PROBES, states_of
 from chaos.run.providers import abridged, ask, described, is_tolerated
@@ -111,6 +112,7 @@ class _Play:
             workload=list(settings.workload), steady_s=settings.steady_s, proves=list(settings.proves),
             **({"urls": list(urls.names.values())} if urls is not None else {}),
             **({"app": dict(settings.app)} if settings.app else {}),
+            **({"monitoring": trial.monitor.settings(settings.alerts)} if trial.monitor is not None else {}),
         )  # fmt: skip
         trial.census = PodCensus(trial.cluster)
         try:
@@ -375,6 +377,7 @@ class _Play:
         await self._steady()
         if all(played.tolerated for played in self._log.after):
             await self._hypothesis(self._log.after, "after")
+        await alerts_end(trial)
         if "term_after" in trial.observed and not trial.cluster.local.spec.store:
             trial.observed["elections_after"] = trial.lookout.leader()[1] - int(trial.observed["term_after"])
         if not trial.cluster.local.spec.store:

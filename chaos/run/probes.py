@@ -21,6 +21,7 @@ from chaos.experiment.file import CHECK_PASSES
 from chaos.experiment.tolerance import within
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
+from chaos.run.alert_probes import alerts_end, alerts_fire
 from chaos.run.app_probes import check_passes, urls_answer
 from chaos.run.autoscaling import first_size_again, latency_recovers, pods_wait_for_nodes
 from chaos.run.fleet_probes import fleet_whole, status_problems
@@ -430,6 +431,8 @@ PROBES: Final[Mapping[str, Probe]] = {
         "value of a PromQL query; fails unless that is exactly one finite number without warnings", promql,
         {"url": "address of Prometheus", "query": "an instant query", "timeout_s": "time limit, 10 by default"},
     ),
+    "alerts_fire": Probe("with --prometheus, wait until the experiment's alerts have fired", alerts_fire, _WITHIN),
+    "alerts_end": Probe("with --prometheus, wait until the alerts of the faults have ended", alerts_end, _WITHIN),
     "new_leader": Probe("wait for another leader; measures leader_s", _new_leader, _WITHIN),
     "new_store_leader": Probe(
         "wait for another leader of the etcd cluster that holds the state", _new_store_leader, _WITHIN

@@ -39,6 +39,7 @@ from chaos.report import write_all
 from chaos.run.actions import trial_rand
 from chaos.run.display import Display, FrameSource
 from chaos.run.journal import journal
+from chaos.run.monitoring import Monitor, Monitoring, monitored
 from chaos.run.observers import NodeObserver, ReplicaObserver
 from chaos.run.play import TrialLog, missing_setup, play_trial
 from chaos.run.probes import PROBE_KEYS, workload_address
@@ -142,10 +143,12 @@ async def run(
     clock: Clock | None = None,
     target: Target = DEFAULT_TARGET,
     conductor: Conductor | None = None,
+    monitoring: Monitoring | None = None,
 ) -> RunResult:
     """Play the experiments in order, ``repeat`` times, under one load, on a cluster that runs the target.
 
     A ``conductor`` chooses and plays the trials instead. Its cluster is temporary, so faults that are left stay.
+    With ``monitoring``, Prometheus scrapes the cluster, and its alerts and metrics are judged too.
 
     Raises:
         ConfigError: :func:`check_runnable` refuses, the workload does not exist, or another run is active.
@@ -156,6 +159,7 @@ async def run(
     with only_one(local.root / "chaos"):
         runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
         runner.conductor = conductor
+        runner.monitoring = monitoring
         with watchdog(local, runner.by, _GRACE_S):
             return await runner.run()
 
@@ -244,6 +248,8 @@ async def _start_dead(cluster: TestCluster, *, but: Collection[str] = ()) -> Non
 
 class _Runner:
     conductor: Conductor | None = None
+    monitoring: Monitoring | None = None
+    _monitor: Monitor | None = None
 
     def __init__(
         self,
@@ -321,6 +327,8 @@ class _Runner:
         with Recorder(self._folder / "history.jsonl", header, self._clock) as recorder:
             try:
                 async with AsyncExitStack() as stack:
+                    if self.monitoring is not None:
+                        self._monitor = await stack.enter_async_context(monitored(cluster, recorder, self.monitoring))
                     lookout = await stack.enter_async_context(
                         ReplicaObserver(
                             cluster.replicas,
@@ -402,11 +410,14 @@ class _Runner:
                 cluster=cluster, lookout=lookout, experiment=experiment.name, n=n, wanted=cluster.seen.wanted,
                 rand=trial_rand(self._seed, experiment.name, n), by=self.by,
                 allow_quorum_loss=experiment.settings.allow_quorum_loss, recorder=recorder, load=load_,
+                monitor=self._monitor,
             )  # fmt: skip
             try:
                 log = await play_trial(trial, experiment, steady_state, self._seed)
             finally:
                 self._current = ("run", 1)
+                if self._monitor is not None:
+                    self._monitor.end_trial()
             self._trials.append((experiment, log))
             return log
 

@@ -22,6 +22,7 @@ from chaos.cluster.workloads import list_messages
 from chaos.experiment.file import Catalogue
 from chaos.faults import REGISTRY, fault_named, missing
 from chaos.history import Mark, Recorder
+from chaos.run.monitoring import Monitor
 from chaos.run.observers import ReplicaObserver
 from chaos.workload.load import Load
 from controlplane.base.errors import ConfigError, QuarterdeckError
@@ -71,6 +72,7 @@ class Trial:
     allow_quorum_loss: bool = False
     recorder: Recorder | None = None
     load: Load | None = None
+    monitor: Monitor | None = None
     observed: dict[str, Any] = field(default_factory=dict)
     excused: set[str] = field(default_factory=set)
     active: list[ActiveFault] = field(default_factory=list)
@@ -95,7 +97,12 @@ class Trial:
 
     def mark(self, name: str, **detail: Any) -> Mark | None:
         """Write a mark to the history, if there is one."""
-        return self.recorder.mark(self.experiment, self.n, name, **detail) if self.recorder is not None else None
+        if self.recorder is None:
+            return None
+        mark = self.recorder.mark(self.experiment, self.n, name, **detail)
+        if self.monitor is not None:
+            self.monitor.follow(mark)
+        return mark
 
     def prove(self, claim: str, seen: str) -> None:
         """Record the evidence for a coincidence that the experiment claims (see ``claims``). An empty ``seen`` means

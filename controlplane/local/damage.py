@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.base.errors import ConfigError
-from controlplane.raft.log import SEGMENT_SUFFIX, WAL_DIR, read_frames
+from controlplane.raft.log import SEGMENT_SUFFIX, WAL_DIR, encode_frame, read_frames
 from controlplane.raft.snapshots import SNAPSHOT_DIR, SNAPSHOT_SUFFIX
 
-__all__ = ["Flipped", "LastFrame", "flip_bit", "last_frame", "restore", "rot_target"]
+__all__ = ["Flipped", "LastFrame", "flip_bit", "forge", "last_frame", "restore", "rot_target"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +87,22 @@ def flip_bit(path: Path, offset: int, bit: int) -> Flipped:
         file.seek(offset)
         file.write(bytes([before ^ (1 << bit)]))
     return Flipped(path, offset, before, before ^ (1 << bit))
+
+
+def forge(data_dir: Path, old: bytes, new: bytes) -> bool:
+    """Replace bytes in the log by as many others, with valid checksums, as bad memory could. Return whether the log
+    contained them. Only a comparison with other replicas detects this."""
+    is_found = False
+    for path in (data_dir / WAL_DIR).glob(f"*{SEGMENT_SUFFIX}"):
+        sequence = int(path.stem, 16)
+        scan = read_frames(path.read_bytes(), sequence, None)
+        for number, (offset, payload) in enumerate(scan.frames, start=(scan.next_number or 0) - len(scan.frames)):
+            if old in bytes(payload):
+                with path.open("r+b") as file:
+                    file.seek(offset)
+                    file.write(encode_frame(sequence, number, [bytes(payload).replace(old, new)]))
+                is_found = True
+    return is_found
 
 
 def restore(path: Path, offset: int, byte: int) -> None:

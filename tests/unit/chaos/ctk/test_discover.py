@@ -49,7 +49,7 @@ def test_an_experiment_that_chaos_init_makes_can_be_run(tmp_path: Path) -> None:
     found.write_text(json.dumps(discover()))
     kill = [activity["name"] for activity in discover()["activities"]].index("kill") + 1
     title, steady_state, method, use, more, rollbacks = "mine", "n", "y", "y", "n", "n"
-    typed = [title, steady_state, method, str(kill), use, "r1", "", "", "5", more, rollbacks]
+    typed = [title, steady_state, method, str(kill), use, "r1", "", "", "", "5", more, rollbacks]
     options = ["--discovery-path", str(found), "--experiment-path", str(made)]
     program = [str(Path(sys.executable).with_name("chaos")), "--no-version-check", "--no-log-file"]
     settings = ["--settings", str(tmp_path / "settings.yaml")]

@@ -28,7 +28,7 @@ from tests.unit.chaos.shop import CART, DB, LABELS, OWN, Shop
 #: These faults hit processes of the cluster, or bring their own objects. A fault without victims must be listed here,
 #: or is injected by the test of the invariant.
 WITHOUT_PODS = {
-    "store-full", "store-defragment",
+    "store-full", "store-defragment", "backups", "backup-loss",
     "machine-backup", "machine-join", "dns-failure",
     "autoscaled-app", "compact", "crowd", "disconnect", "flood", "kubelet-add", "kubelet-cut-off", "kubelet-kill",
     "member-add", "memory-pressure", "node-add", "poison", "tenant",

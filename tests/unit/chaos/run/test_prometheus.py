@@ -1,0 +1,62 @@
+"""The rules and the saved revision of a run with Prometheus, and the alerts of the included experiments."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from chaos.cluster.saved import saved_revision
+from chaos.experiment.file import FOLDER, parse
+from chaos.run.actions import catalogue
+from chaos.run.prometheus import hurried
+from controlplane.base.errors import ConfigError
+from controlplane.recovery.names import ClusterName, SegmentName, SnapshotName
+
+
+@pytest.mark.parametrize(
+    ("alerts", "message"),
+    [
+        (["Down"], r"alerts\[0\]: must be a mapping"),
+        ([{"name": "Down"}], r"alerts\[0\].name: unknown field"),
+        ([{"alert": "Down", "labels": {"code": 500}}], r"alerts\[0\].labels.code: must be a string"),
+    ],
+)
+def test_an_invalid_expected_alert_is_refused_with_its_place(alerts: object, message: str) -> None:
+    raw = yaml.safe_load((FOLDER / "leader-kill.yaml").read_text())
+    raw["extensions"][0]["alerts"] = alerts
+    with pytest.raises(ConfigError, match=message):
+        parse(raw, "mine", "mine.yaml", catalogue())
+
+
+def test_hurried_rules_lose_their_delays_and_keep_everything_else(tmp_path: Path) -> None:
+    text = """groups:
+  - name: größe  # interval: 5m
+    interval: {}
+    rules:
+      - {{alert: A, expr: up == 0, for: 5m, keep_firing_for: "{}", annotations: {{interval: 5m}}}}
+"""
+    (tmp_path / "rules.yml").write_text(text.format("5m", "1h"))
+    assert hurried(tmp_path / "rules.yml") == text.format("0s", "0s")
+
+
+def test_rules_that_are_not_yaml_are_refused(tmp_path: Path) -> None:
+    (tmp_path / "rules.yml").write_text("groups: [")
+    with pytest.raises(ConfigError, match=r"cannot read the rules in .*rules\.yml"):
+        hurried(tmp_path / "rules.yml")
+
+
+def test_the_saved_revision_is_that_of_the_published_files_of_the_last_writer(tmp_path: Path) -> None:
+    old, new = ClusterName(1), ClusterName(2, 3)
+    for name in (
+        f"{old}/log/{SegmentName(1, 9, 1, revision=900, closed_at_ms=1_000)}",
+        f"{new}/snapshots/{SnapshotName(1, 5, created_at_ms=2_000, revision=50, encrypted=True)}.json",
+        f"{new}/log/{SegmentName(6, 9, 1, revision=60, closed_at_ms=3_000, encrypted=True)}",
+        f"{new}/snapshots/{SnapshotName(1, 12, created_at_ms=4_000, revision=70)}",  # it has no manifest yet
+    ):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    assert saved_revision(tmp_path) == 60
+    assert saved_revision(tmp_path, since_ms=3_500) == 0
+    assert saved_revision(tmp_path / "absent") == 0
