@@ -15,7 +15,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
 from controlplane.cli.certs_revoke import common_names, revoke_in_cluster
-from controlplane.cli.certs_roles import bind_role
+from controlplane.cli.certs_roles import bind_role, namespace_of_role
 from controlplane.cli.certs_sharing import share_local_cluster
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.global_options import given_namespace
@@ -226,6 +226,8 @@ async def user(
     if role:
         Authority.load(pki.ca, pki.ca.with_suffix(".key"))  # change no binding if the key is missing
         namespace = await bind_role(settings_of(context), who, role, given_namespace(context))
+    elif kubeconfig is not None and identity.LIMITED in who.organizations:
+        namespace = await namespace_of_role(settings_of(context), who)
     had_certificate = pki.is_current(who)
     issued = pki.issue(who, days=days)
     if role:
@@ -242,7 +244,12 @@ async def user(
         )
     if kubeconfig is not None:
         text = kubeconfig_of(
-            name, pki_of_command(context).files(who), servers, current=next(iter(servers)), embed=embed_certs
+            name,
+            pki_of_command(context).files(who),
+            servers,
+            current=next(iter(servers)),
+            embed=embed_certs,
+            namespace=namespace or "",
         )
         try:
             save(kubeconfig, text)

@@ -6,16 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import quote
 
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.identity import Identity
 from controlplane.cli.common import CliSettings, err
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
 from controlplane.machine.cluster import old_replicas, replica_statuses
 
-__all__ = ["bind_role"]
+__all__ = ["bind_role", "namespace_of_role"]
 
 _GROUP: Final = "rbac.authorization.k8s.io"
+_BINDING_PREFIX: Final = "quarterdeck:user:"
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _WORKLOADS: Final = {"pods", "deployments", "replicasets", "statefulsets", "daemonsets", "jobs", "cronjobs"}
 
@@ -30,14 +31,10 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
         err.print(
             f"warning: if {', '.join(silent)} returns with a release before 0.7.0, it gives this user full access"
         )
-    name = f"quarterdeck:user:{who.name}"
+    name = _BINDING_PREFIX + who.name
     async with settings.http() as http:
-        listed = [
-            await http.ask("GET", f"/apis/{_GROUP}/v1/{kind}") for kind in ("clusterrolebindings", "rolebindings")
-        ]
-        bindings = [one for page in listed for one in page["items"]]
-        earlier = (one["metadata"].get("namespace", "") for one in bindings if one["metadata"]["name"] == name)
-        namespace = namespace or next(earlier, "")
+        bindings = await _bindings(http)
+        namespace = namespace or _namespace_of(who, bindings)
         labels: dict[str, str] = {}
         if namespace:
             found = await http.ask("GET", f"/api/v1/namespaces/{quote(namespace, safe='')}")
@@ -61,6 +58,26 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
         for warning in _escapes(rules, namespace, labels):
             err.print(f"warning: {who.name} {warning}")
     return namespace
+
+
+async def namespace_of_role(settings: CliSettings, who: Identity) -> str:
+    """Return the namespace of an earlier :func:`bind_role`. It is empty if there is none, or the cluster is down."""
+    try:
+        async with settings.http() as http:
+            return _namespace_of(who, await _bindings(http))
+    except StatusError as error:
+        err.print(f"cannot read the role of {who.name} ({error.message}), so the kubeconfig names no namespace")
+        return ""
+
+
+async def _bindings(http: HttpClient) -> list[Any]:
+    listed = [await http.ask("GET", f"/apis/{_GROUP}/v1/{kind}") for kind in ("clusterrolebindings", "rolebindings")]
+    return [one for page in listed for one in page["items"]]
+
+
+def _namespace_of(who: Identity, bindings: Sequence[Mapping[str, Any]]) -> str:
+    own = (one["metadata"] for one in bindings if one["metadata"]["name"] == _BINDING_PREFIX + who.name)
+    return next((meta.get("namespace", "") for meta in own), "")
 
 
 def _escapes(rules: Sequence[Mapping[str, Any]], namespace: str, labels: Mapping[str, str]) -> Iterator[str]:

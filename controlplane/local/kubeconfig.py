@@ -59,13 +59,20 @@ def servers_of(cluster: LocalCluster, shared: str | None) -> dict[str, dict[str,
 
 
 def kubeconfig_of(
-    user: str, files: TlsFiles | None, servers: Mapping[str, Mapping[str, str]], *, current: str, embed: bool = False
+    user: str,
+    files: TlsFiles | None,
+    servers: Mapping[str, Mapping[str, str]],
+    *,
+    current: str,
+    embed: bool = False,
+    namespace: str = "",
 ) -> str:
     """Return a kubeconfig with a context for each server.
 
     Args:
         files: the user's certificate. None: the servers do not require one.
         embed: include the certificates themselves instead of their paths.
+        namespace: the default namespace of every context.
     """
 
     def told(name: str, file: Path) -> dict[str, str]:
@@ -75,13 +82,14 @@ def kubeconfig_of(
 
     authority = {} if files is None else told("certificate-authority", files.ca)
     shown = {} if files is None else told("client-certificate", files.cert) | told("client-key", files.key)
+    context = {"user": user} | ({"namespace": namespace} if namespace else {})
     return dump_yaml(
         {
             "apiVersion": "v1",
             "kind": "Config",
             "clusters": [{"name": name, "cluster": {**server, **authority}} for name, server in servers.items()],
             "users": [{"name": user, "user": shown}],
-            "contexts": [{"name": name, "context": {"cluster": name, "user": user}} for name in servers],
+            "contexts": [{"name": name, "context": {"cluster": name, **context}} for name in servers],
             "current-context": current,
         }
     )

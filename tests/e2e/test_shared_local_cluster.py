@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.e2e.support import WEB, cluster_up, wait_until
 
@@ -26,3 +27,10 @@ def test_issuing_a_user_enforces_baseline_and_prints_the_label_command(tmp_path:
 
         qd.ok("apply", "-f", "examples/privileged/default.yaml")
         wait_until(lambda: "squares" in qd.ok("get", "pods").stdout, 60)
+
+        # The kubeconfig has the namespace of the role, also if the command leaves out the namespace or the role.
+        for number, options in enumerate((("--role", "edit", "-n", "kube-public"), ("--role", "view"), ())):
+            kubeconfig = tmp_path / f"bob-{number}.yaml"
+            qd.ok("certs", "issue", "user", "bob", *options, "--kubeconfig", str(kubeconfig))
+            contexts = yaml.safe_load(kubeconfig.read_text())["contexts"]
+            assert {one["context"].get("namespace") for one in contexts} == {"kube-public"}
