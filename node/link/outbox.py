@@ -32,7 +32,7 @@ class StatusOutbox:
 
     @property
     def all_stored(self) -> bool:
-        """Whether the control plane has stored all reports."""
+        """Whether the control plane has stored or refused all reports."""
         return not self._unsent and not self._in_flight
 
     def put(self, report: PodStatusReport) -> bool:
@@ -75,7 +75,7 @@ class StatusOutbox:
         return StatusBatch(sequence=self._sequence, reports=self._in_flight.values())
 
     def ack(self, sequence: int) -> bool:
-        """Record that the control plane has stored a batch. Return False if the number is not that of the batch in
+        """Record that the control plane has answered a batch. Return False if the number is not that of the batch in
         flight."""
         if sequence != self._sequence or not self._in_flight:
             return False

@@ -49,6 +49,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Hello,
     PodStatusReport,
     ReplicaMessage,
+    StatusAck,
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
@@ -204,7 +205,7 @@ class AgentSession:
         self.outbox.drop(uid)
 
     async def wait_stored(self, timeout_s: float) -> bool:
-        """Wait until all reports are stored. Return False if this takes longer than ``timeout_s``."""
+        """Wait until all reports are stored or refused. Return False if this takes longer than ``timeout_s``."""
         deadline = self._clock.monotonic() + timeout_s
         while not self.outbox.all_stored:
             remaining_s = deadline - self._clock.monotonic()
@@ -455,12 +456,7 @@ class _OpenSession:
                 case "assignments":
                     self._take_assignments(message.assignments)
                 case "status_ack":
-                    if session.outbox.ack(message.status_ack.sequence) and self._batch_sent_s is not None:
-                        self._note_delay(session._statuses, self._batch_sent_s)
-                        self._batch_sent_s = None
-                        session._digest = b""  # it may describe a snapshot that lacks these statuses
-                        session._changed.set()
-                        session._to_send.set()
+                    self._take_status_ack(message.status_ack)
                 case _:
                     pass  # ignore messages of later protocol versions
             self._judge()
@@ -484,6 +480,18 @@ class _OpenSession:
             session._credentials.learn(Revocations(dict(ack.revoked)))
         while self._unanswered and self._unanswered[0][0] <= ack.sequence:
             self._note_delay(session._heartbeats, self._unanswered.popleft()[1])
+
+    def _take_status_ack(self, ack: StatusAck) -> None:
+        session = self._session
+        for refused in ack.refused:
+            if refused.reason != "NotFound":
+                log.warning("event=status_refused uid=%s reason=%r", refused.uid, refused.message)
+        if session.outbox.ack(ack.sequence) and self._batch_sent_s is not None:
+            self._note_delay(session._statuses, self._batch_sent_s)
+            self._batch_sent_s = None
+            session._digest = b""  # it may describe a snapshot that lacks these statuses
+            session._changed.set()
+            session._to_send.set()
 
     def _take_assignments(self, assignments: Assignments) -> None:
         session = self._session

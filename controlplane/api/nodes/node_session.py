@@ -1,8 +1,7 @@
 """One node session, from the welcome to the end.
 
 Reading from the agent never waits for the store, because a separate task stores the statuses. Writing sends only the
-newest state: one heartbeat acknowledgement, the changes of the assignments, and the acknowledgements of stored
-statuses.
+newest state: one heartbeat acknowledgement, the changes of the assignments, and the acknowledgements of statuses.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import json
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from controlplane.api.admission.pod_account import without_token_volumes
@@ -23,7 +23,7 @@ from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.revocations import Revocations
 from controlplane.kube.calls import ResourceCalls
-from controlplane.kube.errors import ApiError, UnavailableError
+from controlplane.kube.errors import NotFoundError, UnavailableError
 from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -32,8 +32,8 @@ __all__ = ["STATUS_BATCHES_MAX", "NodeSession", "Send"]
 
 log = logging.getLogger("quarterdeck.sessions")
 
-#: Maximum number of status batches of one agent that wait to be stored. This is enough, because agents keep the reports
-#: that are not acknowledged yet.
+#: Maximum number of status batches of one agent that wait for their acknowledgement. This is enough, because agents
+#: keep the reports that are not acknowledged yet.
 STATUS_BATCHES_MAX: Final = 256
 #: Maximum length of the agent's explanation why the node is not ready.
 _NOT_READY_CHARS_MAX: Final = 1024
@@ -102,7 +102,7 @@ class NodeSession:
         self._batches_stored = asyncio.Event()
         self._batches_stored.set()
         self._heartbeat: int | None = None
-        self._acks: deque[int] = deque()
+        self._acks: deque[node_pb2.StatusAck] = deque()
         self._to_send = asyncio.Event()
         self._closed = asyncio.Event()
         self._close_error: StatusError | None = None
@@ -129,11 +129,11 @@ class NodeSession:
             self._to_send.set()
 
     def tell_contact(self, contact: node_pb2.HeartbeatAck.LeaderContact.ValueType) -> None:
-        """Tell the agent now whether this replica reaches a leader."""
+        """Tell the agent whether this replica reaches a leader. An agent that chooses its replica is told at once."""
         if self.chooses_replica and contact != self._contact:
-            self._contact = contact
             self._heartbeat = self._heartbeat or 0
             self._to_send.set()
+        self._contact = contact
 
     def close(self, error: StatusError) -> None:
         """End the stream with this error."""
@@ -193,6 +193,7 @@ class NodeSession:
             if self.goodbye is not None:
                 await self._mark_stopped()  # only now, because a registration would remove the mark
                 await wait_event(self._batches_stored, self._clock, _GOODBYE_DRAIN_S)
+                await self._send_acks(send)
 
         await run_until_first(converse(), self._store())
 
@@ -224,15 +225,12 @@ class NodeSession:
                     )
 
     async def _mark_stopped(self) -> None:
-        """Record that the stop was planned, so that the node's volumes do not fail over, whichever replica leads."""
+        """Record that the stop was planned, so that the node's volumes do not fail over, whichever replica leads.
+        After an error, the goodbye is not confirmed, and the agent repeats it at another replica."""
         patch = json.dumps({"metadata": {"annotations": {STOPPED_ANNOTATION: "true"}}}).encode()
         merge = api_pb2.PatchRequest.MERGE
-        try:
+        with suppress(NotFoundError):
             await self._api.patch(api_pb2.PatchRequest(resource="nodes", name=self.node_name, type=merge, patch=patch))
-        except ApiError as error:
-            log.warning("event=node_stop_not_recorded node=%s reason=%r", self.node_name, str(error))
-            if isinstance(error, UnavailableError):
-                raise  # the agent repeats its goodbye at another replica
 
     def _note_pressures(self, pressures: Sequence[str]) -> None:
         """Note the current pressures, and register the node again if they have changed."""
@@ -265,7 +263,7 @@ class NodeSession:
                 await self._clock.sleep(_LIST_RETRY_S)
 
     def _accept(self, batch: node_pb2.StatusBatch) -> None:
-        if len(self._batches) >= STATUS_BATCHES_MAX:
+        if len(self._batches) + len(self._acks) >= STATUS_BATCHES_MAX:
             raise StatusError(
                 Code.RESOURCE_EXHAUSTED,
                 f"{STATUS_BATCHES_MAX} status batches are pending; send more when they are acknowledged",
@@ -279,8 +277,8 @@ class NodeSession:
         while True:
             while self._batches:
                 # A batch stays in the queue until it is stored, so that the limit includes it.
-                await self._statuses.store(self.node_name, self._batches[0].reports)
-                self._acks.append(self._batches.popleft().sequence)
+                refused = await self._statuses.store(self.node_name, self._batches[0].reports)
+                self._acks.append(node_pb2.StatusAck(sequence=self._batches.popleft().sequence, refused=refused))
                 self._to_send.set()
             self._batches_stored.set()
             self._batches_changed.clear()
@@ -335,8 +333,7 @@ class NodeSession:
                 await send(self._told(full))
             while (delta := self._assignments.take()) is not None:
                 await send(self._told(delta))
-            while self._acks:
-                await send(node_pb2.ReplicaMessage(status_ack=node_pb2.StatusAck(sequence=self._acks.popleft())))
+            await self._send_acks(send)
             if self._heartbeat is not None:
                 sequence, self._heartbeat = self._heartbeat, None
                 self.slack_s = self._wanted_slack_s() if self._hello.adapts_heartbeats else 0.0
@@ -349,6 +346,10 @@ class NodeSession:
                     ack.revoked.update(revocations.generations)
                     self._sent_revocations = revocations
                 await send(node_pb2.ReplicaMessage(heartbeat_ack=ack))
+
+    async def _send_acks(self, send: Send) -> None:
+        while self._acks:
+            await send(node_pb2.ReplicaMessage(status_ack=self._acks.popleft()))
 
     def _told(self, assignments: node_pb2.Assignments) -> node_pb2.ReplicaMessage:
         if not self._projected_volumes:

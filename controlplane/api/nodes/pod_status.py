@@ -2,6 +2,9 @@
 
 A report is valid only if the pod has the reported uid and is assigned to that node. A pod with the same name and
 another uid is a different pod. Agents may send the same report several times.
+
+Invariant: a report is stored, or returned as refused, or the call fails. An invalid status also causes an Event,
+because its pod would otherwise seem to hang for no reason.
 """
 
 from __future__ import annotations
@@ -21,7 +24,14 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import NODE_PREFIX, NODES
 from controlplane.kube.calls import ResourceCalls
-from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
+from controlplane.kube.errors import (
+    ApiError,
+    ConflictError,
+    InvalidError,
+    NotFoundError,
+    UnavailableError,
+    UnreadableError,
+)
 from controlplane.kube.objects import AGENT_CONDITIONS, ENDED_BY_NODE
 from controlplane.kube.users import AUTHENTICATED, Attributes, UserInfo
 from controlplane.pb.k8s import core_v1_pb2
@@ -38,6 +48,8 @@ _RETRY_S: Final = 0.1
 _RETRY_S_MAX: Final = 1.0
 #: A batch of this size probably repeats stored reports. One quorum round for the batch then saves one for each report.
 _BULK_MIN: Final = 3
+#: Maximum length of the explanation of a refusal, which may quote the report.
+_MESSAGE_CHARS_MAX: Final = 1024
 _STATUS_UPDATE: Final = Attributes("update", resource="pods", subresource="status")
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
@@ -60,36 +72,44 @@ class PodStatusWriter:
         self._flow = flow
         self._clock = clock
 
-    async def store(self, node_name: str, reports: Sequence[node_pb2.PodStatusReport]) -> None:
-        """Store the reports. Returns when each report is stored or has proven invalid (the pod is gone, was replaced,
-        or was never on this node).
+    async def store(self, node_name: str, reports: Sequence[node_pb2.PodStatusReport]) -> list[node_pb2.RefusedReport]:
+        """Store the last report of each pod, and return the refusals.
 
         While the API has no quorum, this method waits. Cancel it to stop waiting.
         """
-        is_current = len(reports) >= _BULK_MIN and await self._catch_up(node_name, reports[0])
-        left = await self._store_each(node_name, reports, is_current=is_current)
+        reports = list({(one.namespace, one.name, one.uid): one for one in reports}.values())
+        refused: list[node_pb2.RefusedReport] = []
+        is_current = len(reports) >= _BULK_MIN and await self._catch_up(node_name)
+        left = await self._store_each(node_name, reports, refused, is_current=is_current)
         backoff = Backoff(base_s=_RETRY_S, cap_s=_RETRY_S_MAX)
         while left:
             await self._clock.sleep(backoff.next_s())
             # One read tests for a quorum, so a failed attempt costs the same however many reports are left.
-            if await self._catch_up(node_name, left[0]):
-                left = await self._store_each(node_name, left, is_current=True)
+            if await self._catch_up(node_name):
+                left = await self._store_each(node_name, left, refused, is_current=True)
+        return refused
 
-    async def _catch_up(self, node_name: str, report: node_pb2.PodStatusReport) -> bool:
+    async def _catch_up(self, node_name: str) -> bool:
         """Make one linearizable read, after which no read of this replica is older than the batch. Return whether it
         has succeeded."""
         try:
             with suppress(NotFoundError, UnreadableError):
-                await self._read(node_name, report)
+                await self._api.get(api_pb2.GetRequest(resource="namespaces", name="kube-system"))
         except UnavailableError as error:
             log.info("statuses wait node=%s reason=%s", node_name, error)
             return False
         return True
 
     async def _store_each(
-        self, node_name: str, reports: Sequence[node_pb2.PodStatusReport], *, is_current: bool
+        self,
+        node_name: str,
+        reports: Sequence[node_pb2.PodStatusReport],
+        refused: list[node_pb2.RefusedReport],
+        *,
+        is_current: bool,
     ) -> list[node_pb2.PodStatusReport]:
-        """Store reports concurrently, until the API is unavailable. Return those that are not settled."""
+        """Store reports concurrently, until the API is unavailable. Add to ``refused``, and return the reports
+        that are neither stored nor refused."""
         # Each node is a flow, so a node with many reports does not delay the others.
         node = UserInfo(NODE_PREFIX + node_name, (NODES, AUTHENTICATED))
         waiting = deque(reports)
@@ -99,36 +119,56 @@ class PodStatusWriter:
             while waiting and not failed:
                 report = waiting.popleft()
                 await self._flow.pace(self._flow.classify(node, _STATUS_UPDATE))
-                if not await self._store_one(node_name, report, is_current=is_current):
+                try:
+                    await self._store_one(node_name, report, is_current=is_current)
+                except UnavailableError as error:
+                    log.debug(
+                        "status waits node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error
+                    )
                     failed.append(report)
+                except ApiError as error:
+                    if not _is_refusal(error):
+                        raise
+                    message = error.message[:_MESSAGE_CHARS_MAX]
+                    refused.append(node_pb2.RefusedReport(uid=report.uid, reason=error.reason, message=message))
 
         async with TaskGroup() as group:
             for _ in range(min(_PARALLEL, len(reports))):
                 group.create_task(work())
         return [*waiting, *failed]
 
-    async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport, *, is_current: bool) -> bool:
-        """Return True when the report is settled, or False if the API is unavailable."""
+    async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport, *, is_current: bool) -> None:
         while True:
             try:
                 if report.terminated:
-                    await self._remove(node_name, report)
+                    with suppress(NotFoundError):  # the pod is gone, as the report asks
+                        await self._remove(node_name, report)
                 elif not await self._update_at_once(node_name, report, is_current=is_current):
                     await self._update(node_name, report)
-                return True
-            except (NotFoundError, UnreadableError):
-                return True
+                return
             except ConflictError:
                 continue  # the pod has changed since it was read, so read it again
-            except UnavailableError as error:
-                log.debug("status waits node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
-                return False
-            except ApiError as error:
-                if error.code is not Code.INVALID_ARGUMENT:
-                    raise
-                # A repeated attempt would be refused too, and would delay the statuses of the node's other pods.
-                log.error("status refused node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
-                return True
+            except InvalidError as error:
+                await self._tell_users(node_name, report, error.message[:_MESSAGE_CHARS_MAX])
+                raise
+
+    async def _tell_users(self, node_name: str, report: node_pb2.PodStatusReport, why: str) -> None:
+        """Log an invalid status, and give its pod an Event. A pod has only one, however often its agent reports."""
+        log.warning("event=status_refused node=%s pod=%r reason=%r", node_name, report.name[:300], why)
+        event = core_v1_pb2.Event(type="Warning", reason="StatusRefused", message=why, count=1)
+        event.metadata.namespace = report.namespace
+        event.metadata.name = f"status-refused.{report.uid}"
+        event.involvedObject.MergeFrom(
+            core_v1_pb2.ObjectReference(
+                apiVersion="v1", kind="Pod", namespace=report.namespace, name=report.name, uid=report.uid
+            )
+        )
+        event.source.component = "quarterdeck"
+        event.firstTimestamp.seconds = event.lastTimestamp.seconds = self._clock.wall_ms() // 1000
+        try:
+            await self._api.create(api_pb2.CreateRequest(object=api_pb2.Object(event=event)))
+        except ApiError as error:
+            log.debug("event=refusal_not_recorded node=%s reason=%r", node_name, str(error))
 
     async def _update_at_once(self, node_name: str, report: node_pb2.PodStatusReport, *, is_current: bool) -> bool:
         """Try to write the status without a quorum round for the read, because the write compares the revision that
@@ -144,18 +184,19 @@ class PodStatusWriter:
 
     async def _read(
         self, node_name: str, report: node_pb2.PodStatusReport, *, serializable: bool = False
-    ) -> core_v1_pb2.Pod | None:
-        """The pod that a report is about; None if it is another pod or on another node."""
+    ) -> core_v1_pb2.Pod:
+        """Return the pod that a report is about. Raises NotFoundError also for another pod, or one on another node."""
         request = api_pb2.GetRequest(
             resource="pods", namespace=report.namespace, name=report.name, serializable=serializable
         )
-        pod = (await self._api.get(request)).pod
-        return pod if pod.metadata.uid == report.uid and pod.spec.nodeName == node_name else None
+        with suppress(NotFoundError):  # one message for all cases tells a node nothing about other pods
+            pod = (await self._api.get(request)).pod
+            if pod.metadata.uid == report.uid and pod.spec.nodeName == node_name:
+                return pod
+        raise NotFoundError(Code.NOT_FOUND, f"node {node_name} has no pod with this name and uid", reason="NotFound")
 
     async def _remove(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
         pod = await self._read(node_name, report)
-        if pod is None:
-            return
         try:
             await self._update(node_name, report)  # watchers and finalizers need the final status
         except ApiError as error:
@@ -163,35 +204,34 @@ class PodStatusWriter:
                 raise
             # The pod must go nevertheless. For example, deletions are the way out of a full store.
             log.warning("final status refused pod=%s/%s reason=%s", report.namespace, report.name, error)
-        try:
-            await self._api.delete(
-                api_pb2.DeleteRequest(
-                    resource="pods",
-                    namespace=report.namespace,
-                    name=report.name,
-                    grace_period_seconds=0,
-                    uid=report.uid,
-                )
+        await self._api.delete(
+            api_pb2.DeleteRequest(
+                resource="pods", namespace=report.namespace, name=report.name, grace_period_seconds=0, uid=report.uid
             )
-        except ConflictError:
-            if await self._read(node_name, report) is not None:
-                raise
+        )
 
     async def _update(self, node_name: str, report: node_pb2.PodStatusReport, *, serializable: bool = False) -> bool:
         """Write the status if it is new. Returns whether it was written."""
         pod = await self._read(node_name, report, serializable=serializable)
-        if pod is None:
-            return False
         status = merged_status(pod.status, report.status)
         make_acceptable(status, pod)
         if status == pod.status:
             return False
         wanted = core_v1_pb2.Pod(metadata=pod.metadata, spec=pod.spec, status=status)
         self._reporting(pod, report.status.phase)
-        written = await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=wanted)))
+        try:
+            written = await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=wanted)))
+        except InvalidError:
+            self._reporting(pod, None)
+            raise
         if written.pod.metadata.resourceVersion == pod.metadata.resourceVersion:
             self._reporting(pod, None)
         return True
+
+
+def _is_refusal(error: ApiError) -> bool:
+    """Whether a repeated report would fail too, and only delay the statuses of the node's other pods."""
+    return error.code is Code.INVALID_ARGUMENT or isinstance(error, NotFoundError | UnreadableError)
 
 
 def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus) -> core_v1_pb2.PodStatus:

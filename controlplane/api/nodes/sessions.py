@@ -73,6 +73,7 @@ _IDENTIFY_S: Final = 1.0
 #: If a wait ends this much too late, the process did not run in the meantime.
 _LATE_S: Final = 0.5
 _CUT_OFF: Final = "this replica cannot reach a leader: try another"
+_CLOSING: Final = "this replica is shutting down: try another replica"
 
 
 class PodCache(Protocol):
@@ -208,21 +209,20 @@ class Sessions(node_pb2_grpc.NodesServicer):
                 another replica.
         """
         first = await self._first_message(requests)
+        check_node_session(caller, first.restart.node_name if first.HasField("restart") else first.hello.node_name)
+        if self._reporter.is_isolated:
+            raise StatusError(Code.UNAVAILABLE, _CUT_OFF)
         if first.HasField("restart"):
-            check_node_session(caller, first.restart.node_name)
+            self._refuse_if_closing()
             self._note_departure(first.restart.node_name, first.restart.boot_id, drained=False)
             self._reporter.at_once()
             return
         hello = first.hello
-        check_node_session(caller, hello.node_name)
-        if self._reporter.is_isolated:
-            raise StatusError(Code.UNAVAILABLE, _CUT_OFF)
         if why := why_agent_is_too_old(hello.node_name, hello.node):
             raise StatusError(Code.FAILED_PRECONDITION, why)
         await self.lineage.admit(hello.node_name, hello.lineage)
         await self._refuse_duplicate(hello)
-        if self._closing:
-            raise StatusError(Code.UNAVAILABLE, "this replica is shutting down: try another replica")
+        self._refuse_if_closing()
         session = NodeSession(
             hello,
             api=self._api,
@@ -243,6 +243,10 @@ class Sessions(node_pb2_grpc.NodesServicer):
             raise
         finally:
             self._close(session, reason)
+
+    def _refuse_if_closing(self) -> None:
+        if self._closing:
+            raise StatusError(Code.UNAVAILABLE, _CLOSING)
 
     async def _refuse_duplicate(self, hello: node_pb2.Hello) -> None:
         """Refuse an agent at a new address while another agent of its node answers at the registered address."""
@@ -458,7 +462,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._closing = True
         self._reopened.clear()
         for session in self._sessions.values():
-            _send_away(session, "this replica is shutting down: try another replica")
+            _send_away(session, _CLOSING)
 
     def reopen(self) -> None:
         """Accept sessions again, because this replica does not stop after all."""

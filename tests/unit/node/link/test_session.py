@@ -137,3 +137,14 @@ async def test_the_limit_for_statuses_also_runs_between_slow_heartbeats(world: W
     world.holder.is_ready = False
     world.session.report(PodStatusReport(uid="a"))
     assert await world.seconds_until_move() < 30
+
+
+async def test_a_refused_status_is_logged_and_not_sent_again(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.set_all(store_s=math.inf)
+    world.session.report(PodStatusReport(uid="a"))
+    await world.run_for(0.1)
+    refused = [{"uid": "a", "reason": "Invalid", "message": "bad podIP"}, {"uid": "b", "reason": "NotFound"}]
+    world.holder.streams[0].answers.put_nowait(ReplicaMessage(status_ack={"sequence": 1, "refused": refused}))
+    await world.run_for(10)
+    assert [one for one in caplog.messages if "refused" in one] == ["event=status_refused uid=a reason='bad podIP'"]
+    assert len(world.all("statuses")) == 1
