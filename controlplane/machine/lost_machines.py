@@ -33,9 +33,10 @@ def _key(name: str, token_id: str = "") -> bytes:
 
 
 async def silent_machines(admin: ClusterAdmin, role: str) -> list[str]:
-    """Return the machines of a role that accept no connection. Raises ApiError."""
+    """Return the machines of a role that accept no connection. Users' agents need not have a port, and then are
+    never silent. Raises ApiError."""
     members = {one.name: urlsplit(one.clientURLs[0]).netloc for one in await admin.members.members() if one.clientURLs}
-    nodes = [one for one in await list_objects(admin.api, Node) if not node_is_simulated(one)]
+    nodes = [one for one in await list_objects(admin.api, Node) if agent_address(one) and not node_is_simulated(one)]
     ports = {one.metadata.name: agent_address(one) for one in nodes if one.metadata.name not in members}
     ports |= members if role == tokens.REPLICA else {}
     turns = asyncio.Semaphore(_AT_ONCE)
