@@ -34,18 +34,18 @@ ADDED_LINKS = $(shell grep -qs '"hosts": "loopback"' $(CLUSTER_FILE) && ! grep -
 CHAOS_UP = $(LOCAL_UP) $(if $(filter file,$(origin HOSTS)),$(addprefix --hosts ,$(if $(wildcard $(CLUSTER_FILE)),$(ADDED_LINKS),$(NEW_LINKS))))
 # The locks are whole: --no-deps, or pip, asked for a package with an extra, looks past its pin at what is newest.
 PIP = $(BIN)/python -m pip --disable-pip-version-check --quiet
-SOURCES := controlplane node chaos quarterdeck tests tools deploy examples/grpc
+SOURCES := controlplane node chaos quarterdeck tests tools deploy examples/grpc examples/agent
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
 # These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
 SYSTEM := $(shell uname -s)
-LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale overload dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage release-check rotation,$(MAKECMDGOALS))
+LINUX_GOALS := $(filter cluster down demo prometheus agent chaos soak bench scale overload dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage release-check rotation,$(MAKECMDGOALS))
 ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale overload dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node agent check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale overload dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -139,6 +139,14 @@ grpc-node: $(GRPC)/node_modules/.package-lock.json ## Run the same client in Nod
 	@$(ON_LOCAL_CLUSTER) node $(GRPC)/client.js $(WRITES)
 
 grpc-examples: $(GRPC)/bin/client $(GRPC)/node_modules/.package-lock.json ## Build the Go and Node clients without running them
+
+AGENT_MODULES := $(abspath $(VENV))/agent-modules
+agent: setup-dev ## Run the example node agent, which joins with a token
+	@mkdir -p "$(AGENT_MODULES)"
+	@cd proto && "$(abspath $(BIN))/python" -m grpc_tools.protoc -I . --python_out="$(AGENT_MODULES)" \
+	  --grpc_python_out="$(AGENT_MODULES)" quarterdeck/v1/*.proto k8s/*.proto
+	@$(BIN)/python -m tools.local_join "$(or $(QD_FOLDER),.quarterdeck)" \
+	  env PYTHONPATH="$(AGENT_MODULES)" "$(abspath $(BIN))/python" -u "$(CURDIR)/examples/agent/agent.py"
 
 ##@ Break a cluster, and measure it
 
