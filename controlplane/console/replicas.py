@@ -12,6 +12,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.client import OperatorClient
 from controlplane.client.operator_client import disk_problem, likely_leader_of
 from controlplane.console.history import ConsoleHistory
+from controlplane.diagnosis.data_at_risk import DataAtRisk
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.diagnosis.timeline import SHOWN_S, duration_of, key_of, read_copies
 from controlplane.diagnosis.workload import natural
@@ -226,7 +227,8 @@ def replicas_view(
         ``voters`` is the number of voting replicas, and ``answering`` is the number of those that answer. Writes need
         ``needed`` of them.
         ``spare`` is the number of further members that may fail before writes stop. It is negative if there is no
-        majority. ``callers`` are the busiest callers, with their requests per second.
+        majority. ``callers`` are the busiest callers, with their requests per second. ``data_at_risk`` and the last
+        ``failover`` are the figures of the metrics, or None if they are unknown.
     """
     heard = [answer for answer in answers.values() if answer is not None]
     names = {member.client_endpoint: member.name for member in members}
@@ -249,6 +251,8 @@ def replicas_view(
     store = max((answer.store_members for answer in heard), key=len, default=())
     if external and store:
         spare = min(spare, sum(member.reachable for member in store) - (len(store) // 2 + 1))
+    risk = DataAtRisk.of(heard, leader)
+    failover = next((one.last_failover for one in heard if one.name == leader and one.HasField("last_failover")), None)
     return {
         "leader": leader,
         "term": term,
@@ -257,6 +261,8 @@ def replicas_view(
         "voters": len(answers) if external else voters,
         "spare": spare,
         "external": external,
+        "data_at_risk": None if risk is None else str(risk),
+        "failover": None if failover is None else {"pause_s": failover.pause_seconds, "ended_ms": failover.ended_ms},
         "rows": rows,
         "callers": [
             {

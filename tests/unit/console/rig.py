@@ -67,6 +67,7 @@ class FakeReplicas:
         ]
         votes = {"needed": 2, "answering": len(names), "voters": 3, "spare": len(names) - 2}
         self.view = {"leader": leader, "term": term, "external": False, "rows": rows, "trouble": None, **votes}
+        self.view["data_at_risk"] = "the last 3 s"
         self.view["callers"] = [{"caller": MARKUP, "operation": "list pods", "started": 9, "refused": 5, "percent": 7}]
         members = [{"name": row["name"], "unreached": "" if row["role"] else "refused"} for row in rows]
         self.latest = [

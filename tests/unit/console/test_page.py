@@ -222,6 +222,7 @@ def _check_problems(window: Browser) -> None:
     assert " since " in problems
     assert "qd logs db-1 -n default --previous shows why it ended" in problems
     window.until("return document.querySelector('#backups').innerText.includes('qd backup enable LOCATION')")
+    assert "data at risk: the last 3 s" in window.run("return document.querySelector('#backups').innerText")
     assert "`" not in window.run("return document.querySelector('main').textContent")
     assert f"{MARKUP} (3 min)" in window.run("return document.querySelector('#timeline li').textContent")
     assert "1 caller are refused" in window.run("return document.querySelector('#busiest').innerText")

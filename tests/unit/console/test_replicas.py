@@ -117,3 +117,17 @@ async def test_a_stopped_process_neither_answers_nor_leads_before_the_next_look(
     assert [answer.status is None for answer in cluster.latest] == [True, False, False]
     cluster.exclude(set())
     assert cluster.view["leader"] == "r1"
+
+
+def test_the_data_at_risk_and_the_last_failover_are_the_leaders_figures() -> None:
+    answers = {f"h{n}:1": said(f"r{n}", "r2") for n in (1, 2, 3)}
+    found = replicas_view(answers, MEMBERS, newest_before=0)
+    assert (found["data_at_risk"], found["failover"]) == (None, None)
+    for n, answer in enumerate(answers.values(), start=1):
+        answer.data_at_risk.survives = "machines"
+        answer.data_at_risk.objects_seconds = 20 * n
+        answer.last_failover.pause_seconds = n
+        answer.last_failover.ended_ms = 5_000
+    found = replicas_view(answers, MEMBERS, newest_before=0)
+    assert found["data_at_risk"] == "losing all machines now would lose the last 40 s of changes to objects"
+    assert found["failover"] == {"pause_s": 2, "ended_ms": 5_000}
