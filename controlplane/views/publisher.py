@@ -1,8 +1,9 @@
 """Sends views to nodes, from the caches of a replica.
 
 An idle publisher sends a change at once. Then it combines changes for a time that grows with the number of followers,
-so that they get 500 updates a second together. Only the pods of a node and their policies never wait, because the pods
-cannot start without them. ConfigMaps and Secrets have their own pace (``pod_objects``).
+so that they get 500 updates a second together. If a round of updates takes long, the replica is busy. In a large
+cluster, it then waits longer, up to the interval of heartbeats. Only the pods of a node and their policies never wait,
+because the pods cannot start without them. ConfigMaps and Secrets have their own pace (``pod_objects``).
 
 Invariant: a node that comes from another replica gets nothing until this one has caught up, so no view goes back in
 time.
@@ -19,7 +20,8 @@ from typing import Any, Final
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.cooperative import CooperativeLoop, share_loop, wake_in_turn
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.failure_timings import heartbeat_interval_s
+from controlplane.base.failure_timings import LEASE_RENEWAL_S, NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.patience import Patience
 from controlplane.client.informer import Informer, version_of
 from controlplane.kube.kinds import info_of
 from controlplane.kube.network_policies import NETWORK_POLICIES
@@ -44,6 +46,8 @@ __all__ = ["ViewPublisher"]
 #: Each follower adds this to the time for which changes are combined.
 _DELAY_S_PER_FOLLOWER: Final = 0.002
 _DELAY_S_MAX: Final = 5.0
+#: With the margin of ``Patience``, rounds get a twentieth of the time of a busy replica.
+_ROUNDS_OF_REST: Final = 5
 #: The time that the replica needs to send an update to one follower, in microseconds.
 _SEND_US: Final = 80
 #: Larger pieces of an update are sent as they are, and not copied for each follower.
@@ -94,6 +98,7 @@ class ViewPublisher:
         self._ending = b""
         self._subscriptions: set[Subscription] = set()
         self._is_stale = False
+        self._rounds = Patience(longest_s=LEASE_RENEWAL_S)
 
     async def run(self) -> None:
         """Publish changes until cancelled."""
@@ -154,7 +159,13 @@ class ViewPublisher:
 
     @property
     def _delay_s(self) -> float:
-        return min(_DELAY_S_MAX, _DELAY_S_PER_FOLLOWER * len(self._subscriptions))
+        usual_s = min(_DELAY_S_MAX, _DELAY_S_PER_FOLLOWER * len(self._subscriptions))
+        slack_s = heartbeat_interval_s(self._nodes()) - NODE_HEARTBEAT_S
+        return max(usual_s, min(slack_s, self._rounds.limit_s(usual_s, self._clock.monotonic())))
+
+    def _note_round(self, began_s: float) -> None:
+        now_s = self._clock.monotonic()
+        self._rounds.answered(_ROUNDS_OF_REST * (now_s - began_s), now_s)
 
     def _end_of_update(self) -> bytes:
         if not self._ending:
@@ -264,6 +275,7 @@ class ViewPublisher:
             self._ending = b""
             ended.set()
             if has_sent:
+                wake_in_turn(self, partial(self._note_round, self._clock.monotonic()), 0)  # after the last follower
                 await self._clock.sleep(self._delay_s)
 
     async def _follow_policies(self) -> None:

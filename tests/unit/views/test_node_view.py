@@ -21,7 +21,7 @@ from controlplane.kube.objects import UNFINISHED
 from controlplane.network.isolation import IsolatedPods, isolate_pods
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
-from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
 from controlplane.views.node_view import NodeView
 from controlplane.views.policies import OWN_PODS, POLICY_PREFIX, PolicyIndex
 from controlplane.views.publisher import ViewPublisher
@@ -255,6 +255,37 @@ async def test_many_followers_get_many_changes_in_few_updates(rig: ViewRig) -> N
     clock.advance(0.2)
     await eventually(lambda: sum(b"default/s19" in update for update in updates) == 100)
     assert len(updates) == 300
+    for task in tasks:
+        await cancel(task)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "round_s", "delay_ms"), [(5_000, 0.0, 200), (5_000, 0.25, 5_000), (5_000, 2.0, 9_500), (100, 2.0, 200)]
+)
+async def test_a_busy_replica_of_a_large_cluster_combines_changes_for_longer(
+    rig: ViewRig, nodes: int, round_s: float, delay_ms: int
+) -> None:
+    """With 5,000 agents on two cores, the updates of views left too little time for heartbeats."""
+    clock = rig.cluster.clock
+    cache = Informer(rig.client, Service, clock=clock, rand=SeededRand(1))
+    publisher = ViewPublisher(lambda _kind: cache, clock, lambda: nodes)
+    updates = []
+
+    async def follow() -> None:
+        async for update in publisher.follow(ViewRequest(resources=["services"])):
+            updates.append(update)
+            if len(updates) == 101:
+                clock.advance(round_s)
+
+    tasks = [asyncio.create_task(work) for work in (cache.run(), publisher.run(), *(follow() for _ in range(100)))]
+    await eventually(lambda: len(updates) == 100)
+    await rig.client.create(service("first"))
+    await eventually(lambda: len(updates) == 200)
+    await rig.client.create(service("second"))
+    await settle()
+    clock.advance(0.2)
+    await eventually(lambda: len(updates) == 300)
+    assert ViewUpdate.FromString(updates[-1]).delay_ms == pytest.approx(delay_ms, rel=0.05)
     for task in tasks:
         await cancel(task)
 
