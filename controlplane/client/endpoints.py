@@ -51,6 +51,7 @@ PATIENT_CHANNEL_OPTIONS = ChannelOptions(
     connect_ms=60_000,
     reconnect_initial_ms=50,
     reconnect_max_ms=500,
+    window_bytes=4 * 1024 * 1024,
 )
 #: Options for connections to etcd itself. etcd closes connections that ping more often than every 5 s (its
 #: --grpc-keepalive-min-time), or that ping without an open call.

@@ -46,6 +46,8 @@ class ChannelOptions:
             connection to a cluster that has recovered; the packet is sent again after a second.
         reconnect_initial_ms, reconnect_max_ms: minimum and maximum back-off between connection attempts. If connections
             are refused at once, only this determines the delay.
+        window_bytes: the data that a stream may have in flight. None: gRPC adapts it, which costs a ping for nearly
+            every message of a quiet connection.
     """
 
     send_bytes_max: int = _UNLIMITED
@@ -58,10 +60,13 @@ class ChannelOptions:
     connect_ms: int = 2_000
     reconnect_initial_ms: int = 100
     reconnect_max_ms: int = 1_000
+    window_bytes: int | None = None
 
     def channel_args(self) -> list[tuple[str, int]]:
         """The options as channel arguments of gRPC core."""
+        window = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", self.window_bytes or 0)]
         return [
+            *(window if self.window_bytes else ()),
             ("grpc.max_send_message_length", self.send_bytes_max),
             ("grpc.max_receive_message_length", self.recv_bytes_max),
             ("grpc.keepalive_time_ms", self.keepalive_time_ms),
