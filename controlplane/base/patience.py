@@ -31,10 +31,12 @@ T = TypeVar("T")
 
 
 class Patience:
-    """Stretches time limits by the recent delays of one kind of answer, but not beyond ``longest_s``."""
+    """Stretches time limits by the recent delays of one kind of answer, but not beyond ``longest_s``. Rare answers
+    need a longer ``half_life_s``."""
 
-    def __init__(self, *, longest_s: float) -> None:
+    def __init__(self, *, longest_s: float, half_life_s: float = _HALF_LIFE_S) -> None:
         self._longest_s = longest_s
+        self._half_life_s = half_life_s
         self._stretched_s = 0.0
         self._stretched_at_s = 0.0
 
@@ -57,7 +59,7 @@ class Patience:
 
     def _decayed_s(self, now_s: float) -> float:
         age_s = max(0.0, now_s - self._stretched_at_s)
-        return self._stretched_s * float(0.5 ** (age_s / _HALF_LIFE_S))
+        return self._stretched_s * float(0.5 ** (age_s / self._half_life_s))
 
 
 class Stopwatch:
@@ -68,13 +70,13 @@ class Stopwatch:
     """
 
     def __init__(self, now_s: float, *, step_s: float) -> None:
-        self._step_s = step_s
+        self.step_s = step_s
         self._read_at_s = now_s
         self._counted_s = 0.0
 
     def read(self, now_s: float) -> float:
         """Return the seconds counted since the start."""
-        self._counted_s += min(now_s - self._read_at_s, self._step_s)
+        self._counted_s += min(now_s - self._read_at_s, self.step_s)
         self._read_at_s = now_s
         return self._counted_s
 

@@ -257,7 +257,8 @@ class NodeView:
                 backoff.reset()
             elif has_old_replica and failures >= len(pool.endpoints):
                 self._needs_publisher.set()
-            await self._clock.sleep(max(pause_s, backoff.next_s()))
+            size_factor = max(1.0, self._heartbeat_s / 2)
+            await self._clock.sleep(max(pause_s, size_factor * backoff.next_s()))
 
     async def _leave_if_stale(self, pool: EndpointPool, endpoint: str) -> None:
         """Return when the replica at ``endpoint`` is stale and another one is ready."""

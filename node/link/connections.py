@@ -53,9 +53,10 @@ class ConnectionAttempts:
         self._attempts: dict[str, asyncio.Task[SessionEndedError | None]] = {}
         self._begun_s: dict[str, float] = {}
 
-    async def first_to_answer(self, endpoint: str, usual_s: float) -> tuple[str, float]:
+    async def first_to_answer(self, endpoint: str, usual_s: float, after_loss_s: float) -> tuple[str, float]:
         """Begin an attempt at ``endpoint``, and return the endpoint and the duration of the first attempt that
-        succeeds.
+        succeeds. ``after_loss_s`` is the least wait if a replica that the agent has lost and those with an attempt
+        are a majority.
 
         Raises:
             SessionEndedError: an attempt has failed, or none has ended in time.
@@ -63,6 +64,8 @@ class ConnectionAttempts:
         if endpoint not in self._attempts:
             self._attempts[endpoint] = asyncio.create_task(self._attempt(endpoint))
             self._begun_s[endpoint] = self._clock.monotonic()
+        if 2 * (len(self._attempts) + 1) > len(self._pool.endpoints):
+            usual_s = max(usual_s, after_loss_s)
         if 2 * len(self._attempts) > len(self._pool.endpoints):
             usual_s = max(usual_s, _WAIT_FOR_MAJORITY_S)
         limit_s = self._patience.limit_s(usual_s, self._clock.monotonic())

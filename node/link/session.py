@@ -10,7 +10,8 @@ connect at the same moment. If no replica is available, the agent tries forever,
 Meanwhile its pods keep running.
 
 All time limits follow ``base.patience``. In a large cluster, the replica extends the interval of heartbeats by a
-*slack*. The limits and the first pause then grow with that too.
+*slack*. The limits and all pauses then grow with that too. There, the handshakes of agents that look for a better
+replica would themselves slow down every replica. So an agent stays longer with a replica that has been slow before.
 
 A replica confirms a goodbye by ending the stream without an error. Until then, the agent repeats the goodbye in each
 new session, because gRPC discards the unread messages of a cancelled stream.
@@ -85,7 +86,10 @@ MOVE_JITTER_S: Final = 0.2
 RETRY_CAP_S: Final = 1.0
 #: The time between two checks of the node's conditions, and of the time limits while an answer is missing.
 _LOOK_S: Final = 0.5
+_STEP_S: Final = 1.2 * _LOOK_S
 _INTERVAL_S_MAX: Final = failure_timings.LEASE_RENEWAL_S
+#: An agent of a large cluster waits at most this many slacks longer for a replica that is probably only busy.
+_BUSY_SLACKS: Final = 2
 
 
 class _Trouble(Enum):
@@ -153,6 +157,7 @@ class AgentSession:
         self._rand = rand
         self._connections = ConnectionAttempts(self._pool, credentials, clock)
         self._heartbeats = Patience(longest_s=_SILENCE_LONGEST_S)
+        self._rare_heartbeats = Patience(longest_s=_LONGEST_S, half_life_s=_LONGEST_S)
         self._welcomes = Patience(longest_s=_LONGEST_S)
         self._statuses = Patience(longest_s=_LONGEST_S)
         self.outbox = StatusOutbox()
@@ -280,6 +285,7 @@ class AgentSession:
             await self._needs_replica.wait()
             if former:
                 await wait_event(self._leaving, self._clock, self._rand.random() * (MOVE_JITTER_S + self.slack_s / 2))
+                await self._wait_for_busy_replica()
             try:
                 found = await self._try_in_turn(sorted(self._pool.endpoints, key=lambda one: one == former))
             finally:
@@ -287,9 +293,17 @@ class AgentSession:
             if found is not None or self._open is None:
                 return found
 
+    async def _wait_for_busy_replica(self) -> None:
+        """In a large cluster, give a silent replica as much time as its recent delays suggest."""
+        longest_s = min(self._rare_heartbeats.limit_s(0.0, self._clock.monotonic()), _BUSY_SLACKS * self.slack_s)
+        end_s = self._clock.monotonic() + longest_s
+        while self._open is not None and self._open.trouble is _Trouble.SILENT and self._clock.monotonic() < end_s:
+            if await wait_event(self._leaving, self._clock, self._usual_s(_LOOK_S)):
+                return
+
     async def _try_in_turn(self, endpoints: Sequence[str]) -> _OpenSession | None:
         """Return a new session. Return None if the open session has recovered, or the agent gives up its goodbye."""
-        backoff = Backoff(self._rand, base_s=0.1, cap_s=RETRY_CAP_S)
+        backoff = Backoff(self._rand, base_s=0.1, cap_s=self._usual_s(RETRY_CAP_S))
         attempts = 0
         refusals = 0
         while True:
@@ -320,7 +334,8 @@ class AgentSession:
                 return None
             if len(self._pool.endpoints) == 1 and self._open.channel is self._pool.channel(endpoint):
                 self._pool.renew(endpoint)  # the address may be that of a load balancer
-        endpoint, took_s = await self._connections.first_to_answer(endpoint, self._usual_s(CONNECT_MAX_S))
+        after_loss_s = _BUSY_SLACKS * self.slack_s if self._open is None else 0.0
+        endpoint, took_s = await self._connections.first_to_answer(endpoint, self._usual_s(CONNECT_MAX_S), after_loss_s)
         self._welcomes.answered(took_s, self._clock.monotonic())
         if endpoint == self.endpoint:  # the answers to the heartbeats probably follow
             await self._clock.sleep(self._heartbeats.limit_s(_LOOK_S, self._clock.monotonic()))
@@ -382,7 +397,7 @@ class _OpenSession:
         self._clock = session._clock
         self._interval_s = min(max(welcome.heartbeat_interval_ms / 1000, 0.05), _INTERVAL_S_MAX)
         self._contact = HeartbeatAck.REACHES_LEADER
-        self._stopwatch = Stopwatch(self._clock.monotonic(), step_s=1.2 * _LOOK_S)
+        self._stopwatch = Stopwatch(self._clock.monotonic(), step_s=_STEP_S)
         #: Heartbeats without an answer: their sequence numbers, and the stopwatch's times at which they were sent.
         self._unanswered: deque[tuple[int, float]] = deque()
         self._batch_sent_s: float | None = None
@@ -479,7 +494,9 @@ class _OpenSession:
         if ack.revoked and isinstance(session._credentials, Reloader):
             session._credentials.learn(Revocations(dict(ack.revoked)))
         while self._unanswered and self._unanswered[0][0] <= ack.sequence:
-            self._note_delay(session._heartbeats, self._unanswered.popleft()[1])
+            _, sent_s = self._unanswered.popleft()
+            self._note_delay(session._heartbeats, sent_s)
+            self._note_delay(session._rare_heartbeats, sent_s)
 
     def _take_status_ack(self, ack: StatusAck) -> None:
         session = self._session
@@ -543,7 +560,8 @@ class _OpenSession:
                     self._outgoing.put_nowait(AgentMessage(heartbeat=beat))
             pause_s = min(due_s - now_s, self._judge())
             if self._unanswered or self._batch_sent_s is not None:
-                pause_s = min(pause_s, _LOOK_S)
+                pause_s = min(pause_s, session._usual_s(_LOOK_S))
+                self._stopwatch.step_s = session._usual_s(_STEP_S)
             session._must_look.clear()
             await wait_event(session._must_look, self._clock, max(0.001, pause_s))
 

@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -228,3 +229,33 @@ async def test_a_stream_asks_the_replica_that_the_session_tries_next(world: Worl
     pool.failed("r1")
     await watch_for(world, 5, pool.current)
     assert [replica.handshakes for replica in world.replicas] == [1, 1, 1]
+
+
+async def test_an_agent_of_a_large_cluster_waits_for_one_slow_handshake_after_a_kill(world: World) -> None:
+    """Regression: the agents of a killed replica began a handshake with every other one, which slowed all down."""
+    world.set_all(slack_ms=9_500)
+    await world.run_for(1)
+    world.set_all(handshake_s=15, handshakes=0)
+    world.holder.kill()
+    assert await world.seconds_until_move() < 21
+    assert sum(replica.handshakes for replica in world.replicas) == 1
+
+
+async def test_an_agent_of_a_large_cluster_stays_with_a_replica_that_is_becoming_slow(world: World) -> None:
+    world.set_all(slack_ms=9_500)
+    await world.run_for(1)
+    for answer_s in (4, 9, 14):
+        world.holder.answer_s = answer_s
+        await world.run_for(25)
+    assert sum(replica.handshakes for replica in world.replicas) == 1
+    world.holder.answer_s = math.inf
+    assert await world.seconds_until_move() < 45
+
+
+async def test_an_agent_of_a_large_cluster_rarely_wakes_while_it_waits_for_an_answer(world: World) -> None:
+    world.set_all(slack_ms=9_500)
+    await world.run_for(1)
+    world.set_all(answer_s=math.inf)
+    world.agent.not_ready = Mock(return_value="")
+    await world.run_for(100)
+    assert world.agent.not_ready.call_count < 70
