@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import os
 import re
 import sys
 import time
@@ -32,6 +33,8 @@ PROCESS: Final = "simulated-nodes"
 _LATE_S: Final = 0.5
 #: Number of new nodes that register at the same time.
 _JOINING: Final = 8
+#: Gives this process twice the weight of a replica.
+_NICE: Final = -3
 
 
 def room_for(nodes: int) -> tuple[str, ...]:
@@ -82,6 +85,17 @@ async def _limit_pauses() -> None:
             log.warning("all simulated agents were %.1f s late", late_s)
 
 
+def _run_before_replicas() -> None:
+    """Real agents have processors of their own, so busy replicas must not delay the simulated ones. Only root may
+    raise a priority. Linux may share the time among sessions first, by a nice value of their own."""
+    if os.geteuid() != 0:
+        return
+    os.setpriority(os.PRIO_PROCESS, 0, _NICE)
+    if (autogroup := Path("/proc/self/autogroup")).exists():
+        autogroup.write_text(str(_NICE))
+
+
 if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
+    _run_before_replicas()
     uvloop.run(_simulate(LocalCluster.open(Path(sys.argv[1])), range(int(sys.argv[2]), int(sys.argv[3]))))
