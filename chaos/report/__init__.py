@@ -3,6 +3,7 @@
 Start with ``write``. ``text`` has the text and the JSON, and ``page`` the HTML, with ``plots``, ``chart`` and ``logs``.
 ``figures`` has the numbers that several of them show, and ``leaders`` says who led when.
 ``autoscaling`` has the charts of load, latency, pods and nodes.
+``alerts`` has the chart and the lines of a run with Prometheus.
 ``story`` has the screen of the demo.
 For a run of ``qd chaos app``, ``app`` has the text and the JSON, and ``app_page`` the top of the page.
 ``dependencies`` draws the calls between its services.

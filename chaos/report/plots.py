@@ -14,6 +14,7 @@ from chaos.history import KEYED, History, Op
 from chaos.judge.availability import AvailabilitySecond, Timeline, Window, per_second
 from chaos.judge.plain import PLAIN, PlainResults
 from chaos.judge.verdict import TrialReport
+from chaos.report.alerts import alert_chart
 from chaos.report.autoscaling import demand_charts
 from chaos.report.chart import AxisScale, Chart, Point
 from chaos.report.figures import decimal, worst_availability
@@ -109,6 +110,7 @@ def charts(history: History, trials: Sequence[TrialReport], window: Window) -> l
         *demand_charts(history, window, whole_s(window)),
         _leaders(history, window, spans, broken),
         _faults(spans, window),
+        alert_chart(history, window, whole_s(window), broken),
         _writes(steps, window, broken),
         _answered(steps, window, broken),
         _latency(history, window, broken),

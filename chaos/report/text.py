@@ -15,6 +15,7 @@ from chaos.judge.findings import Finding, Verdict, worst
 from chaos.judge.plain import PLAIN
 from chaos.judge.targets import MeasuredTarget, measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
+from chaos.report.alerts import alert_facts
 from chaos.report.app import app_as_dict, render_app
 from chaos.report.figures import checks_by_verdict, failed_requests, writes_acknowledged
 from controlplane.cli.tables import table
@@ -323,6 +324,7 @@ def _facts(report: Report, probes: Collection[str]) -> Iterable[tuple[str, str]]
     named = (*_RECOVERIES, ("recovered_s", "everything healthy {:.2f} s"))
     slowest = ((text, max(trial.observed.get(key) or 0 for trial in trials)) for key, text in named)
     yield "recovery", ", ".join(text.format(took_s) for text, took_s in slowest if took_s)
+    yield from alert_facts(trials)
     watched = [trial.observed.get("during") or {} for trial in trials if trial.budgets.steady_gap_s is None]
     answers = [pair for during in watched if not during.get("judged") for pair in during.get("probes", {}).items()]
     if missed := [(one["deviated"], one["asked"], name) for name, one in answers if name in probes and one["deviated"]]:
