@@ -70,10 +70,10 @@ class Prometheus:
 
 
 @contextmanager
-def running_prometheus(config: Path, program: str = "prometheus") -> Iterator[Prometheus]:
+def running_prometheus(config: Path) -> Iterator[Prometheus]:
     """Run Prometheus with its data and its log beside the configuration."""
     address = f"127.0.0.1:{free_port()}"
-    argv = [program, f"--config.file={config}", f"--web.listen-address={address}", "--storage.tsdb.path=data"]
+    argv = ["prometheus", f"--config.file={config}", f"--web.listen-address={address}", "--storage.tsdb.path=data"]
     log = config.with_name("prometheus.log")
     with log.open("a") as output, subprocess.Popen(argv, cwd=config.parent, stderr=output) as process:
         try:

@@ -15,7 +15,7 @@ import yaml
 
 from controlplane.api.access.default_roles import ON_CALL
 from controlplane.cli.main import cli
-from tests.e2e.prometheus import get
+from tests.e2e.prometheus import get, printed_configuration, running_prometheus
 from tests.e2e.support import PATIENCE_S, QD, REPOSITORY, WEB, Qd, cluster_up, wait_until
 
 pytestmark = pytest.mark.needs("restic", "restic")
@@ -82,6 +82,28 @@ def test_a_viewer_is_told_that_the_pods_are_unknown_and_which_role_is_needed(adm
     assert "nodes and pods: unknown" in said
     assert ON_CALL in said
     assert ON_CALL in viewer.run("timeline").stderr
+
+
+@pytest.mark.long
+@pytest.mark.needs("prometheus", "prometheus")
+def test_alerts_name_each_pending_pod_with_its_namespace(admin: Qd) -> None:
+    pod = {"apiVersion": "v1", "kind": "Pod", "spec": {"nodeSelector": {"no": "node"}}}
+    pod["spec"]["containers"] = [{"name": "main", "image": "host", "command": ["true"]}]
+    (admin.folder / "pod.json").write_text(json.dumps({**pod, "metadata": {"name": "stuck"}}))
+    for namespace in ("default", "kube-public"):
+        admin.ok("apply", "-f", "pod.json", "-n", namespace)
+    with running_prometheus(printed_configuration(admin)) as prometheus:
+        for job in ("kubelet", "cadvisor", "kubelet-resource"):
+            prometheus.wait_for_targets(job, "node-1 up")
+
+        def alerts() -> list[tuple[str, ...]]:
+            labels = ("alertname", "namespace", "name")
+            return sorted(tuple(one["metric"].get(key, "") for key in labels) for one in prometheus.query("ALERTS"))
+
+        expected = [("QuarterdeckProblem", namespace, "stuck") for namespace in ("default", "kube-public")]
+        wait_until(lambda: alerts() == expected, PATIENCE_S)
+    for namespace in ("default", "kube-public"):
+        admin.ok("delete", "pod", "stuck", "-n", namespace)
 
 
 def test_the_data_at_risk_grows_while_backups_fail_also_after_a_restart(admin: Qd) -> None:
