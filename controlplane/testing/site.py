@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,6 +17,8 @@ from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin
 from controlplane.server.backend import EmbeddedBackend
+from controlplane.store.restores import RESTORES_KEY
+from controlplane.store.snapshot import load
 from controlplane.testing.clock import ForwardClock
 from controlplane.testing.nodes import SimulatedAgentCalls, SimulatedNode
 from controlplane.testing.played import PROBE_PERIOD_S, ContainerBehaviour, ExecAnswer, SimulatedBehaviour
@@ -180,9 +183,14 @@ class InProcessCluster:
     async def restore(self, snapshot: Path) -> None:
         """Replace the whole state with that of a snapshot. Raises CorruptStateError or ConfigError if the snapshot is
         invalid."""
-        from controlplane.recovery.restore import plan_of  # a slow import that few tests need
+        from controlplane.recovery.installation import Installation  # slow imports that few tests need
+        from controlplane.recovery.restore import plan_of
 
-        plan, restoring, restore_id = plan_of(snapshot), self._backend().restoring, SystemRand().token(16)
+        plan = plan_of(snapshot)
+        counted = Installation.of(load(self._backend().store.snapshot_of([RESTORES_KEY])))
+        plan = plan.keeping(replace(plan.saved, revision=counted.revision, keys={**plan.saved.keys, **counted.keys}))
+        restoring = self._backend().restoring
+        restore_id = SystemRand().token(16)
         begin = RestoreBegin(
             id=restore_id,
             snapshot=plan.info.header,
@@ -190,6 +198,7 @@ class InProcessCluster:
             total_bytes=plan.total_bytes,
             force=True,
         )
+        begin.snapshot.revision = plan.state.header.revision  # no key may be newer
         await restoring.begin(begin, state_bytes=plan.state_bytes)
         for number, records in enumerate(plan.pieces):
             await restoring.chunk(restore_id, number, records)

@@ -71,6 +71,7 @@ def test_clients_must_list_again_and_the_settings_stay_after_etcd_was_restored(e
     for version in (lost[0], lost[-1]):
         _, answer = replica.ask("GET", f"?watch=1&resourceVersion={version}")
         assert answer.get("object", answer)["code"] == 410
+        assert answer.get("object", answer)["details"]["causes"][0]["reason"] == "Restored"
 
 
 @pytest.mark.long

@@ -213,6 +213,8 @@ def test_a_snapshot_brings_everything_back(quarterdeck: Cluster) -> None:
     web.wait_ready(0)
     quarterdeck.restore(snapshot)
     web.wait_ready(2)
+    quarterdeck.restore(snapshot)
+    assert ask(quarterdeck, "/restores")["count"] == 2
 
 
 _SHARED = """
