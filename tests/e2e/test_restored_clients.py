@@ -136,7 +136,7 @@ class Patroni:
 @pytest.mark.needs("patroni", "patroni")
 @pytest.mark.needs("psql", "postgresql")
 def test_patroni_follows_a_restore_of_its_former_leader_and_still_fails_over(tmp_path: Path) -> None:
-    """Patroni 3 kept its cache from before the restore, so no member took over when the primary stopped."""
+    """Patroni 3 ignored the end of its watch, so its members did not follow the restored leader key."""
     with ExitStack() as stack:
         qd = stack.enter_context(cluster_up(tmp_path, "--nodes", "0", "--no-tls", "--port-base", str(PORT_BASE)))
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
