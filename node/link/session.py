@@ -294,10 +294,13 @@ class AgentSession:
                 return found
 
     async def _wait_for_busy_replica(self) -> None:
-        """In a large cluster, give a silent replica as much time as its recent delays suggest."""
+        """In a large cluster, give a silent replica as much time as its recent delays suggest. A busy replica still
+        answers earlier heartbeats. If it answers none, leave while the leader's grace has a slack left for the move."""
         longest_s = min(self._rare_heartbeats.limit_s(0.0, self._clock.monotonic()), _BUSY_SLACKS * self.slack_s)
         end_s = self._clock.monotonic() + longest_s
         while self._open is not None and self._open.trouble is _Trouble.SILENT and self._clock.monotonic() < end_s:
+            if self.silent_s >= (failure_timings.MOVING_SLACKS - 1) * self.slack_s:
+                return
             if await wait_event(self._leaving, self._clock, self._usual_s(_LOOK_S)):
                 return
 

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from controlplane.base.failure_timings import VOLUME_FENCE_S
+from controlplane.base.failure_timings import MOVING_SLACKS, VOLUME_FENCE_S
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import HeartbeatAck, PodStatusReport, ReplicaMessage
 from tests.unit.node.link.fake_replicas import World, fake_world
@@ -259,3 +259,14 @@ async def test_an_agent_of_a_large_cluster_rarely_wakes_while_it_waits_for_an_an
     world.agent.not_ready = Mock(return_value="")
     await world.run_for(100)
     assert world.agent.not_ready.call_count < 70
+
+
+async def test_an_agent_leaves_a_paused_replica_that_was_slow_before_its_node_is_suspect(world: World) -> None:
+    """Regression: the agent waited for up to 39 s, but the leader replaces its pods after 33.5 s."""
+    world.set_all(slack_ms=9_500)
+    await world.run_for(1)
+    for answer_s in (4, 9, 0):
+        world.holder.answer_s = answer_s
+        await world.run_for(25)
+    world.holder.answer_s = math.inf
+    assert world.session.silent_s + await world.seconds_until_move() < (MOVING_SLACKS - 0.5) * 9.5
