@@ -62,12 +62,15 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
 
 async def namespace_of_role(settings: CliSettings, who: Identity) -> str:
     """Return the namespace of an earlier :func:`bind_role`. It is empty if there is none, or the cluster is down."""
-    try:
-        async with settings.http() as http:
-            return _namespace_of(who, await _bindings(http))
-    except StatusError as error:
-        err.print(f"cannot read the role of {who.name} ({error.message}), so the kubeconfig names no namespace")
-        return ""
+    why = await settings.obstacle()  # a client would end the command in that case
+    if why is None:
+        try:
+            async with settings.http() as http:
+                return _namespace_of(who, await _bindings(http))
+        except StatusError as error:
+            why = error.message
+    err.print(f"the kubeconfig names no namespace, because the role of {who.name} cannot be read: {why}")
+    return ""
 
 
 async def _bindings(http: HttpClient) -> list[Any]:

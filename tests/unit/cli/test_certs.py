@@ -11,8 +11,11 @@ import pytest
 import yaml
 from click.testing import CliRunner, Result
 
+from controlplane.base import identity
 from controlplane.base.pki import issued_by, read_certificate
 from controlplane.cli.main import cli
+from controlplane.local.cluster import LocalCluster
+from controlplane.local.pki import Pki
 
 
 @pytest.fixture
@@ -222,3 +225,12 @@ def test_a_certificate_without_a_role_says_how_to_give_one(folder: Path) -> None
     for words in (["-n", "shop"], ["--role", ""], ["--role", "view", "-g", "system:masters"]):
         assert certs(folder, "issue", "user", "eve", *words).exit_code == 2
     assert not (folder / "users/eve.crt").exists()
+
+
+def test_a_user_with_a_role_gets_a_kubeconfig_while_the_cluster_is_stopped(cluster: LocalCluster, folder: Path) -> None:
+    Pki.create(folder).issue(identity.user("bob", (identity.LIMITED,)))
+    words = ["--folder", str(cluster.root), "certs", "--pki", str(folder), "issue", "user", "bob"]
+    done = CliRunner().invoke(cli, [*words, "--kubeconfig", "bob.yaml"])
+    assert done.exit_code == 0, done.output
+    assert "names no namespace" in " ".join(done.output.split())
+    assert yaml.safe_load(Path("bob.yaml").read_text())["contexts"]
