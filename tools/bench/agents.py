@@ -86,13 +86,14 @@ async def _limit_pauses() -> None:
 
 
 def _run_before_replicas() -> None:
-    """Real agents have processors of their own, so busy replicas must not delay the simulated ones. Only root may
-    raise a priority. Linux may share the time among sessions first, by a nice value of their own."""
-    if os.geteuid() != 0:
-        return
-    os.setpriority(os.PRIO_PROCESS, 0, _NICE)
-    if (autogroup := Path("/proc/self/autogroup")).exists():
-        autogroup.write_text(str(_NICE))
+    """Real agents have processors of their own, so busy replicas must not delay the simulated ones. This needs
+    CAP_SYS_NICE. Linux may share the time among sessions first, by a nice value of their own."""
+    try:
+        os.setpriority(os.PRIO_PROCESS, 0, _NICE)
+        if (autogroup := Path("/proc/self/autogroup")).exists():
+            autogroup.write_text(str(_NICE))
+    except OSError as error:
+        log.warning("cannot raise the priority, so busy replicas may delay the simulated agents: %s", error)
 
 
 if __name__ == "__main__":

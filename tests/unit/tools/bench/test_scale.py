@@ -8,11 +8,12 @@ from ipaddress import IPv4Network
 from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
-from tools.bench.agents import room_for
+from tools.bench.agents import _run_before_replicas, room_for
 from tools.bench.kubelets import ready_status
 from tools.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
 from tools.bench.prober import ProbeTiming, TimedKind
@@ -239,3 +240,12 @@ def test_impossible_options_are_refused_before_anything_starts(arguments: list[s
     result = CliRunner().invoke(main, arguments)
     assert result.exit_code == 2
     assert error in result.output
+
+
+def test_simulated_agents_also_run_if_root_may_not_raise_a_priority(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Root lacks CAP_SYS_NICE in most containers."""
+    monkeypatch.setattr("os.setpriority", Mock(side_effect=PermissionError))
+    _run_before_replicas()
+    assert "busy replicas may delay" in caplog.text
