@@ -163,7 +163,8 @@ class _Contenders:
         remover: Caller | None = caller
         try:
             entered = await contest.enter(lease, value, request_id)
-            remover = None  # the caller may write this key, but a restore makes its token invalid
+            if not request_id:  # the repeated answer to a known id proves no permission
+                remover = None  # the caller may write this key, but a restore makes its token invalid
             revision = await self._take_place(caller, entered, rpc_pb2.PutRequest(key=key, value=value, lease=lease))
             header = await contest.wait_for_turn(key, revision, entered.header.revision)
         except BaseException as error:

@@ -10,6 +10,7 @@ import pytest
 
 from controlplane.api.server import ApiServer
 from controlplane.base.errors import Code
+from controlplane.etcd.calls import REQUEST_ID_KEY
 from controlplane.etcd.locks import ElectionService, LockService
 from controlplane.etcd.restore import LiveRestore
 from controlplane.kube.errors import ExpiredError
@@ -256,6 +257,19 @@ async def test_a_waiter_whose_token_the_restore_has_invalidated_leaves_the_queue
     await cluster.restore()
     assert (await refused(waiting)).code is Code.UNAUTHENTICATED
     assert not cluster.store.range(e.RangeRequest(key=b"a/lock/b")).kvs
+
+
+async def test_a_reused_request_id_does_not_let_a_lock_call_delete_a_forbidden_key(cluster: Cluster) -> None:
+    """The store repeats the reply to a known request id without checking any permission."""
+    desk = Desk(cluster.replica)
+    await put(cluster.kv, b"other/a")
+    await populate(desk)
+    await desk.users.AuthEnable(e.AuthEnableRequest(), NOBODY)
+    metadata = dict((await desk.login("alice")).invocation_metadata())
+    alice: Any = FakeContext(metadata | {REQUEST_ID_KEY: "ab" * 16})
+    await desk.keys.Txn(e.TxnRequest(success=[e.RequestOp(request_put=e.PutRequest(key=b"a/own"))]), alice)
+    assert await refusal_of(cluster.locks.Lock(vl.LockRequest(name=b"other", lease=A), alice)) == DENIED
+    assert cluster.store.range(e.RangeRequest(key=b"other/a")).kvs
 
 
 async def test_an_observer_gets_the_restored_leader(cluster: Cluster) -> None:
