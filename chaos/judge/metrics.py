@@ -66,18 +66,13 @@ def failover_findings(history: History, ops: Sequence[Op], marks: Sequence[Mark]
 
     Return nothing if there was no fail-over. With etcd, a change of the leading replica pauses no writes.
     """
-    led = [mark for mark in history.marks if mark.name == "seen" and mark.detail.get("leader")]
-    changes = [
-        new
-        for old, new in pairwise(led)
-        if old.detail["term"] != new.detail["term"] and marks[0].at_ns <= new.at_ns <= marks[-1].at_ns
-    ]
-    acks_ns = sorted(op.return_ns for op in ops if op.kind in WRITES and op.outcome == "ok")
-    if history.header.store != "embedded" or not changes:
+    election = _last_election(history.marks, marks[-1].at_ns)
+    if history.header.store != "embedded" or election is None or election[1].at_ns < marks[0].at_ns:
         return []
-    change = changes[-1]
+    lost, change = election
+    acks_ns = sorted(op.return_ns for op in ops if op.kind in WRITES and op.outcome == "ok")
     gaps = [Window(*ends) for ends in pairwise(acks_ns)]
-    near = [gap for gap in gaps if gap.begin_ns <= change.at_ns <= gap.end_ns + _OBSERVED_NS]
+    near = [gap for gap in gaps if gap.begin_ns <= change.at_ns and lost.at_ns <= gap.end_ns + slack * _OBSERVED_NS]
     polls = [mark.detail for mark in marks if mark.name == MONITORED and mark.at_ns >= change.at_ns + _SCRAPED_NS]
     if not (near and polls):
         return []
@@ -97,3 +92,19 @@ def failover_findings(history: History, ops: Sequence[Op], marks: Sequence[Mark]
     if abs(reported_s - pause.seconds) > allowed_s:
         return [judge(rule, 1, [f"{said}; they may differ by {allowed_s:.2f} s"])]
     return [judge(rule, 1, [], note=said)]
+
+
+def _last_election(marks: Sequence[Mark], until_ns: int) -> tuple[Mark, Mark] | None:
+    """Return the first observation without the old leader, and the first one with the new leader."""
+    election = None
+    term = None
+    lost = None
+    for mark in (one for one in marks if one.name == "seen" and one.at_ns <= until_ns):
+        if not mark.detail.get("leader"):
+            lost = lost or mark
+            continue
+        if term not in (None, mark.detail["term"]):
+            election = (lost or mark, mark)
+        term = mark.detail["term"]
+        lost = None
+    return election

@@ -14,7 +14,7 @@ async def alerts_fire(trial: Trial, within_s: float = 30.0) -> bool:
     return trial.monitor is None or await trial.monitor.until_fired(within_s)
 
 
-async def alerts_end(trial: Trial, within_s: float = 45.0) -> bool:
+async def alerts_end(trial: Trial, within_s: float = 60.0) -> bool:
     return trial.monitor is None or await trial.monitor.until_ended(within_s)
 
 

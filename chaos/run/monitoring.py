@@ -28,7 +28,7 @@ _DISCOVERY_S: Final = 60.0
 _ALERTS_MAX: Final = 200
 #: The alerts have ended when none was seen for this time, which is longer than a scrape and an evaluation.
 _QUIET_S: Final = 3.0
-#: If alerts last for this time after the recovery, Prometheus forgets all samples but those of the second time.
+#: Whenever alerts have lasted for this time after the recovery, Prometheus keeps only the samples of the second time.
 _FORGET_AFTER_S: Final = 10.0
 _KEPT_MS: Final = 5_000
 _REPLICAS: Final = '{job="kube-apiserver"}'
@@ -105,11 +105,14 @@ class Monitor:
 
         A rule such as ``increase(x[15m]) > 0`` would remember the fault for long, so the old samples are deleted.
         """
-        if await self._until(lambda alerts: not alerts.lasting(), _FORGET_AFTER_S, _QUIET_S):
-            return True
-        self._cluster.say("alerts remain, so Prometheus forgets the samples of the faults")
-        await self.prometheus.forget(self._cluster.clock.wall_ms() - _KEPT_MS)
-        return await self._until(lambda alerts: not alerts.lasting(), self._slack * within_s, _QUIET_S)
+        clock = self._cluster.clock
+        deadline_s = clock.monotonic() + self._slack * within_s
+        while not await self._until(lambda alerts: not alerts.lasting(), _FORGET_AFTER_S, _QUIET_S):
+            if clock.monotonic() > deadline_s:
+                return False
+            self._cluster.say("alerts remain, so Prometheus forgets its old samples")
+            await self.prometheus.forget(clock.wall_ms() - _KEPT_MS)
+        return True
 
     async def _until(self, holds: Callable[[TrialAlerts], bool], within_s: float, for_s: float = 0.0) -> bool:
         clock = self._cluster.clock

@@ -202,6 +202,16 @@ def test_the_reported_pause_must_agree_with_the_clients(
     assert finding_about(trial.end(failover_s=reported_s), "fail-over").verdict is verdict
 
 
+def test_a_new_leader_that_is_observed_late_is_compared_with_the_right_pause() -> None:
+    """Regression: on a busy machine, the reported pause was compared with a later, ordinary gap."""
+    trial = MonitoredTrial()
+    trial.story.mark("seen", leader=None, term=1)
+    trial.story.now_ns += 4 * SECOND
+    trial.wait(2)
+    trial.story.mark("seen", leader="r2", term=2)
+    assert finding_about(trial.end(failover_s=4.0), "fail-over").verdict is Verdict.PASS
+
+
 def test_a_damaged_poll_is_refused() -> None:
     trial = MonitoredTrial()
     trial.story.mark("monitored", alerts=7)

@@ -8,11 +8,30 @@ import pytest
 import yaml
 
 from chaos.cluster.saved import saved_revision
-from chaos.experiment.file import FOLDER, parse
+from chaos.experiment.file import FOLDER, names, parse, read
 from chaos.run.actions import catalogue
 from chaos.run.prometheus import hurried
 from controlplane.base.errors import ConfigError
 from controlplane.recovery.names import ClusterName, SegmentName, SnapshotName
+
+RULES = FOLDER.parents[1] / "deploy" / "alerts.yml"
+
+
+def test_every_critical_alert_has_an_experiment_that_raises_it() -> None:
+    """A rule without a fixed severity takes it from its series, so it may be critical."""
+    rules = [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
+    severities = {rule["alert"]: rule.get("labels", {}).get("severity") for rule in rules if "alert" in rule}
+    known = catalogue()
+    experiments = [read(name, known) for name in names()]
+    assert {one.alert for each in experiments for one in each.settings.alerts} <= severities.keys()
+    raised = {
+        one.alert
+        for each in experiments
+        for one in each.settings.alerts
+        if not one.optional and any(step.func == "alerts_fire" for step in each.method)
+        if (severities[one.alert] or one.labels.get("severity")) == "critical"
+    }
+    assert raised == {name for name, severity in severities.items() if severity in ("critical", None)}
 
 
 @pytest.mark.parametrize(
