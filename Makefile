@@ -48,7 +48,7 @@ endif
 .PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node agent check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale overload dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Quarterdeck needs Python 3.14 or newer; this is %s. Try: make PYTHON=python3.14 ..." % sys.version.split()[0])'
 	@echo "set-up: making the virtual environment in $(VENV)"
 	@$(PYTHON) -m venv $(VENV) || { echo "The venv module is incomplete; on Debian install python3-venv."; rm -rf $(VENV); exit 1; }
 
@@ -195,7 +195,7 @@ dr-drill: setup-dev ## Rehearse disasters and time each recovery; about 22 minut
 ##@ Install and package
 
 setup: $(VENV)/.runtime ## Install Quarterdeck into .venv; other targets do this when needed
-## PYTHON=python3          the interpreter, 3.11 or newer
+## PYTHON=python3          the interpreter, 3.14 or newer
 setup-dev: $(VENV)/.dev ## Also install the tools for tests and checks
 native: $(VENV)/.runtime ## Compile the modules that make writes faster (needs a C compiler)
 ## NATIVE=auto             make cluster compiles them in the background (off in CI)
@@ -383,10 +383,10 @@ kubernetes: setup ## Update the API schemas to a Kubernetes release, and list wh
 	@$(BIN)/python tools/kubernetes_schemas.py $(VERSION)
 
 lock: setup-dev ## Update the locked versions in requirements/ (needs uv)
-	@uv pip compile pyproject.toml --group build --universal --python-version 3.11 --generate-hashes -q -o requirements/runtime.txt
-	@uv pip compile pyproject.toml --group build --group dev --universal --python-version 3.11 --generate-hashes -q -o requirements/dev.txt
-	@uv pip compile --group compile --constraint requirements/dev.txt --universal --python-version 3.11 --generate-hashes -q -o requirements/compile.txt
-	@uv pip compile --group fuzz --universal --python-version 3.11 --generate-hashes -q -o requirements/fuzz.txt
+	@uv pip compile pyproject.toml --group build --universal --python-version 3.14 --upgrade --generate-hashes -q -o requirements/runtime.txt
+	@uv pip compile pyproject.toml --group build --group dev --universal --python-version 3.14 --upgrade --generate-hashes -q -o requirements/dev.txt
+	@uv pip compile --group compile --constraint requirements/dev.txt --universal --python-version 3.14 --upgrade --generate-hashes -q -o requirements/compile.txt
+	@uv pip compile --group fuzz --universal --python-version 3.14 --upgrade --generate-hashes -q -o requirements/fuzz.txt
 
 ##@ Maintainers: compare with Kubernetes and etcd, and release
 
@@ -445,7 +445,7 @@ transcripts: setup-dev ## Record what etcdctl and etcd's Python clients print, i
 lowest: setup ## Test the wheel with the oldest allowed libraries
 	@$(BIN)/python tools/pythons.py --lowest
 
-pythons: setup ## Test the wheel on each available Python from 3.11 to 3.14
+pythons: setup ## Test the wheel on Python 3.14 and 3.15
 	@$(BIN)/python tools/pythons.py
 
 # The shell gets the excuse from the environment, so that it may have any characters.

@@ -18,7 +18,7 @@ from typing import Final
 from controlplane.base import releases
 from controlplane.base.errors import ConfigError
 
-__all__ = ["RELEASES", "newest", "source_of", "unpack_trusted"]
+__all__ = ["RELEASES", "newest", "source_of"]
 
 #: Version -> commit.
 RELEASES: Final[Mapping[str, str]] = {one.number: one.commit for one in releases.RELEASES}
@@ -53,14 +53,8 @@ def source_of(version: str, into: Path, *, repository: Path = _REPOSITORY) -> Pa
         raise ConfigError(f"git cannot read release {version} ({commit}): {archive.stderr.decode(errors='replace')}")
     into.mkdir(parents=True, exist_ok=True)
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tree:
-        unpack_trusted(tree, into)
+        tree.extractall(into, filter="data")
     return into
-
-
-def unpack_trusted(archive: tarfile.TarFile, into: Path) -> None:
-    """Unpack an archive from a trusted source. Python has no extraction filters before 3.11.4, as on Debian 12."""
-    archive.extraction_filter = getattr(tarfile, "data_filter", None)
-    archive.extractall(into)  # noqa: S202
 
 
 def _commit_of(version: str, repository: Path) -> str:

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
-_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+_PYTHONS: Final = ("3.14", "3.15")
 _EXTRAS: Final = ("test", "s3", "secretbox")
 _IMPORT_ALL: Final = """
 import importlib, pkgutil

@@ -8,10 +8,10 @@ __all__ = ["with_fast_curve"]
 
 
 def with_fast_curve(tls: ssl.SSLContext) -> ssl.SSLContext:
-    """Let a client's context offer only the curve P-256, and return it.
+    """Let a client's context offer only the curve X25519, and return it.
 
     client-go and grpcio use X25519, whatever ``openssl.cnf`` says. Python follows that file, and if it prefers P-384,
-    a server has four times the work for each connection. Python 3.11 cannot choose X25519; P-256 is a little slower.
+    a server has four times the work for each connection.
     """
-    tls.set_ecdh_curve("prime256v1")
+    tls.set_ecdh_curve("X25519")
     return tls

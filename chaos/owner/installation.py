@@ -94,7 +94,7 @@ def _taken_backups(now: Mapping[str, Any], then: Mapping[str, Any], *, is_same_c
         return {"enabled": False}
     may_move = is_same_cluster and then["secret"] == now["secret"]
     taken = {name: then[name] for name in ("enabled", "schedule", *["location"] * may_move)}
-    return taken | {"retention": tuple(map(max, now["retention"], then["retention"]))}
+    return taken | {"retention": tuple(map(max, now["retention"], then["retention"], strict=False))}
 
 
 @dataclass(slots=True)

@@ -205,7 +205,7 @@ def _steps(history: History, trials: Sequence[TrialReport], window: Window) -> l
     timeline = Timeline(history.ops)
     begins_ns = [window.begin_ns, *sorted(trial.window.end_ns for trial in trials)]
     ends_ns = [*sorted(trial.window.begin_ns for trial in trials), window.end_ns]
-    outside = [period for period in map(Window, begins_ns, ends_ns) if period.seconds > 0]
+    outside = [period for period in map(Window, begins_ns, ends_ns, strict=False) if period.seconds > 0]
     parts += [(period, per_second(timeline.touching(period), period)) for period in outside]
     size = int(window.seconds) // _BARS_MAX + 1
     steps = []

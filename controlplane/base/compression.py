@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import sys
+from compression.zstd import ZstdDecompressor, ZstdError, compress, get_frame_info
 from typing import Final
-
-if sys.version_info >= (3, 14):
-    from compression.zstd import ZstdDecompressor, ZstdError, compress, get_frame_info
-else:
-    from backports.zstd import ZstdDecompressor, ZstdError, compress, get_frame_info
 
 __all__ = ["ZstdError", "compress", "content_bytes", "decompress", "decompress_exactly_one"]
 

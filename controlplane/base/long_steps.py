@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import ctypes
 import errno
-import gc
 import logging
 import sys
 import threading
@@ -130,25 +129,13 @@ def _sleep_by(clock_id: int, seconds: float) -> bool:
 def work_of(thread_id: int) -> tuple[str, str]:
     """Return what a thread works on, and which function of this project does the work. Unknown values are empty."""
     subject = place = ""
-    for one in _outwards(_innermost(thread_id)):
+    for one in _outwards(sys._current_frames().get(thread_id)):
         describe, module = _descriptions.get(one.f_code), one.f_globals.get("__name__", "")
         if describe is not None:
             subject = describe(one.f_locals)  # the outermost function overrides the others, because it has the request
         if not place and module.startswith(_OURS) and module not in _NOT_THE_WORK:
             place = f"{module}.{one.f_code.co_qualname}"
     return subject, place
-
-
-def _innermost(thread_id: int) -> FrameType | None:
-    """Return the current frame of a thread. The garbage collector is disabled meanwhile: some releases of Python 3.11
-    hang forever if a collection begins here."""
-    is_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return sys._current_frames().get(thread_id)
-    finally:
-        if is_enabled:
-            gc.enable()
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:

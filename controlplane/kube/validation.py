@@ -165,7 +165,7 @@ def _equal(new: Any, old: Any) -> bool:
         return bool(new == old)
     if isinstance(new, Mapping) and isinstance(old, Mapping):
         return new.keys() == old.keys() and all(_equal(new[key], old[key]) for key in new)
-    return len(new) == len(old) and all(map(_equal, cast(Any, new), cast(Any, old)))
+    return len(new) == len(old) and all(map(_equal, cast(Any, new), cast(Any, old), strict=False))
 
 
 def forgive_stored(faults: FieldErrors, validate_old: Callable[[FieldErrors], None]) -> None:

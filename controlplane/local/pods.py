@@ -7,7 +7,6 @@ It reads only the records that the agent keeps on disk, in the format that ``nod
 
 from __future__ import annotations
 
-import glob
 import json
 import os
 import signal
@@ -47,9 +46,7 @@ def containers(node_dir: Path, boot: str = "") -> dict[str, dict[str, int]]:
 def _alive(node_dir: Path, boot: str = "") -> Iterator[tuple[str, str, int]]:
     """Yield (pod uid, container name, process group) of each running container."""
     boot = boot or boot_id()
-    # Path.glob of Python 3.11 would raise an error if the agent removes a pod meanwhile.
-    for name in sorted(glob.glob("pods/*/.agent/containers/*.json", root_dir=node_dir)):
-        path = node_dir / name
+    for path in sorted(node_dir.glob("pods/*/.agent/containers/*.json")):
         try:
             record = json.loads(path.read_text())
             pid, pgid = int(record["pid"]), int(record["pgid"])

@@ -79,16 +79,16 @@ async def _serve(descriptor: int, marks: int, settings: ManagerSettings) -> None
     _, caller = await loop.create_connection(SocketCaller, sock=socket.socket(fileno=descriptor))
     collector = GcTuning(clock)
     collector.start()
-    with mmap.mmap(marks, MARK_BYTES) as memory:
-        manager = Manager(settings, SocketCalls(caller), memory, clock=clock, rand=rand)
-        try:
-            await run_until_first(manager.run(), caller.closed.wait(), collector.run(lambda: False))
-        except UnavailableError as error:
-            log.info("event=replica_gone reason=%s", error)
-        except Exception as error:
-            # Closing the loop may hang. It also closes the socket, and the replica would kill this process unheard.
-            log.critical("event=manager_exits reason=%s", error, exc_info=not isinstance(error, QuarterdeckError))
-            os._exit(EXIT_STALLED if isinstance(error, StalledError) else 1)
+    memory = mmap.mmap(marks, MARK_BYTES)  # never closed, because cancelled tasks still mark their last steps
+    manager = Manager(settings, SocketCalls(caller), memory, clock=clock, rand=rand)
+    try:
+        await run_until_first(manager.run(), caller.closed.wait(), collector.run(lambda: False))
+    except UnavailableError as error:
+        log.info("event=replica_gone reason=%s", error)
+    except Exception as error:
+        # Closing the loop may hang. It also closes the socket, and the replica would kill this process unheard.
+        log.critical("event=manager_exits reason=%s", error, exc_info=not isinstance(error, QuarterdeckError))
+        os._exit(EXIT_STALLED if isinstance(error, StalledError) else 1)
 
 
 async def _serve_alone(endpoints: str, tls_files: Sequence[Path | None], settings: ManagerSettings) -> None:

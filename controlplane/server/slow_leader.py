@@ -81,7 +81,7 @@ class _Slowness(NamedTuple):
 
     @classmethod
     def between(cls, first: WaitTotals, last: WaitTotals) -> _Slowness:
-        period = WaitTotals(*map(operator.sub, last, first))
+        period = WaitTotals(*map(operator.sub, last, first, strict=False))
         return cls(
             disk=period.sync_s / period.syncs / _SYNC_S_MAX if period.syncs > 0 else None,
             processor=period.starved_s / period.now_s / _STARVED_SHARE_MAX,
@@ -142,7 +142,7 @@ class SlowLeader:
         successors: dict[int, float] = {}
         for voter, last in (await self._ask_voters()).items():
             # A voter whose totals have fallen has restarted.
-            if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last[:-1], first[voter])):
+            if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last[:-1], first[voter], strict=False)):
                 other = _Slowness.between(first[voter], last)
                 if other.is_much_faster_than(own):
                     successors[voter] = other.worst

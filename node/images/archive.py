@@ -21,11 +21,11 @@ import re
 import shutil
 import stat
 import struct
-import sys
 import tarfile
 import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from compression.zstd import ZstdError, ZstdFile
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -34,11 +34,6 @@ from typing import Any, BinaryIO, Final, Protocol, TypeVar, cast
 from controlplane.base.errors import QuarterdeckError
 from node.images.names import InvalidNameError, full_name, name_of_file, without_tag
 from node.images.platforms import best_first, can_run, platform_here, platform_of
-
-if sys.version_info >= (3, 14):
-    from compression.zstd import ZstdError, ZstdFile
-else:
-    from backports.zstd import ZstdError, ZstdFile
 
 __all__ = [
     "BROKEN",

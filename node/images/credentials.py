@@ -71,7 +71,7 @@ def _covers(place: str, repository: str) -> bool:
     (pattern, _, prefix), (host, _, path) = place.partition("/"), repository.partition("/")
     (pattern, _, pattern_port), (host, _, port) = pattern.partition(":"), host.partition(":")
     parts, wanted = host.split("."), pattern.split(".")
-    is_host = len(parts) == len(wanted) and all(map(fnmatchcase, parts, wanted))
+    is_host = len(parts) == len(wanted) and all(map(fnmatchcase, parts, wanted, strict=False))
     return is_host and port == pattern_port and path.startswith(prefix)
 
 

@@ -17,8 +17,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from chaos.releases import unpack_trusted
-
 __all__ = ["SUITES", "Suite", "prepare", "run"]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -99,7 +97,7 @@ def prepare(work: Path) -> Path:
     subprocess.run([*pip, "download", *sources], check=True)
     for suite in SUITES:
         with tarfile.open(_archive(work, suite)) as archive:
-            unpack_trusted(archive, work / "sources")
+            archive.extractall(work / "sources", filter="data")
     done.write_bytes(LOCK.read_bytes())
     return python
 

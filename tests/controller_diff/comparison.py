@@ -90,7 +90,7 @@ def have_equal_pods(theirs, ours):
 def first_difference(history, wanted, found, agree=operator.eq):
     """Compare two lists of plays. Return the latest first difference of any pair, or None if a pair agrees."""
     pairs = [(one, other) for one in wanted for other in found]
-    lengths = [len(list(takewhile(bool, map(agree, *pair)))) for pair in pairs]
+    lengths = [len(list(takewhile(bool, map(agree, *pair, strict=False)))) for pair in pairs]
     if (common := max(lengths)) == len(history):
         return None
     latest = [
@@ -153,7 +153,7 @@ class Judge:
                 return broken
             if theirs:
                 if not (found := first_difference(history, theirs, ours, self._agree)):
-                    pair = next((a, b) for a in theirs for b in ours if all(map(self._agree, a, b)))
+                    pair = next((a, b) for a in theirs for b in ours if all(map(self._agree, a, b, strict=False)))
                     return first_difference(history, pair[:1], pair[1:], self._are_equal)
                 if found.explanations() or (not their_plays and len(ours) >= our_plays):
                     return found

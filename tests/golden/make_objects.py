@@ -15,7 +15,6 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from chaos.releases import unpack_trusted
 from controlplane.client import ApiError, GrpcClient, OperatorClient
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.spec import plan
@@ -52,7 +51,7 @@ async def make(commit: str, manifests: list[dict[str, Any]], into: Path) -> None
         command = ["git", "-C", str(repository), "archive", "--format=tar", "-o", str(archive), commit]
         await asyncio.to_thread(subprocess.run, command, check=True)
         with tarfile.open(archive) as tree:
-            unpack_trusted(tree, source)
+            tree.extractall(source, filter="data")
         cluster = LocalCluster.create(Path(folder) / FOLDER, plan(replicas=1, nodes=0, port_base=PORT_BASE))
         cluster.sources["r1"] = source
         cluster.start("r1")

@@ -74,7 +74,7 @@ def value_of(message):
 
 def is_same(one, other):
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(is_same, one, other))
+        return len(one) == len(other) and all(map(is_same, one, other, strict=False))
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
     return type(one) is type(other) and (one == other or (type(one) is float and math.isnan(one) and math.isnan(other)))

@@ -40,7 +40,7 @@ PUBLIC_MODULES = re.compile(
 _OF_NAMED_TUPLES = {"_asdict", "_field_defaults", "_fields", "_make", "_replace"}
 #: Private attributes that belong to another of our own modules, or to our own messages.
 _OURS = {"_before_close", "_guard", "_ref"}
-_NO_LIBRARIES = {*PRODUCT, *sys.stdlib_module_names, "compression"}  # the last one is new in Python 3.14
+_NO_LIBRARIES = {*PRODUCT, *sys.stdlib_module_names}
 _IMPORT = re.compile(r"\n *(from ([\w.]+) import (?:\([^)]*\)|.*)|import ([\w.]+)(?: as \w+)?(?= *[#\n]))")
 _PRIVATE_ATTRIBUTE = re.compile(r"\.(?<!\bself\.)_[^\W_]")
 _PRIVATE_STRING = re.compile(r'"_[a-z][\w.]*"')

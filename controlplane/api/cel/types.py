@@ -209,7 +209,7 @@ class TypeBindings:
         Open types are bound only if they are.
         """
         before = len(self._known)
-        if len(wanted) == len(given) and all(map(self._fits, wanted, given)):
+        if len(wanted) == len(given) and all(map(self._fits, wanted, given, strict=False)):
             return True
         while len(self._known) > before:
             self._known.popitem()  # the newest binding
@@ -233,7 +233,7 @@ class TypeBindings:
         if isinstance(wanted, ObjectType) or isinstance(given, ObjectType):
             return wanted == given
         return (
-            wanted.name == given.name and len(wanted.of) == len(given.of) and all(map(self._fits, wanted.of, given.of))
+            wanted.name == given.name and len(wanted.of) == len(given.of) and all(map(self._fits, wanted.of, given.of, strict=False))
         )
 
     def _bound(self, kind: Type) -> Type:

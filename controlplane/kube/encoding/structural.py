@@ -482,7 +482,7 @@ def _same(one: Any, other: Any) -> bool:
     if one != other:
         return False
     if isinstance(one, list):
-        return all(map(_same, one, other))
+        return all(map(_same, one, other, strict=False))
     if isinstance(one, dict):
         return all(_same(value, other[name]) for name, value in one.items())
     return isinstance(one, bool) == isinstance(other, bool)

@@ -16,7 +16,6 @@ from hatchling.metadata.core import ProjectMetadata
 from hatchling.plugin.manager import PluginManager
 from packaging.version import Version
 
-from chaos.releases import unpack_trusted
 from tools.version import build_version
 
 ROOT = Path(__file__).parents[3]
@@ -97,7 +96,7 @@ def test_a_git_archive_has_the_version_of_its_commit_even_inside_another_reposit
     git(tmp_path, "init")
     git(tmp_path, "commit", "--allow-empty", "-m", "other", at_s=NOON_S + 60)
     with tarfile.open(tmp_path / "sources.tar") as archive:
-        unpack_trusted(archive, tmp_path / "archive")
+        archive.extractall(tmp_path / "archive", filter="data")
     assert version_of(tmp_path / "archive") == version_of(clone)
 
 
@@ -106,7 +105,7 @@ def test_an_sdist_has_the_version_of_its_commit(clone, tmp_path):
     build = [sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory", tmp_path]
     subprocess.run(build, cwd=clone, check=True, capture_output=True)
     with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as archive:
-        unpack_trusted(archive, tmp_path / "sdist")
+        archive.extractall(tmp_path / "sdist", filter="data")
     assert version_of(next((tmp_path / "sdist").iterdir())) == version_of(clone)
 
 

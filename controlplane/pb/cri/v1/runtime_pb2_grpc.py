@@ -5,7 +5,7 @@ import warnings
 
 from controlplane.pb.cri.v1 import runtime_pb2 as controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -7,7 +7,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2 as controlplane_dot_pb_dot_qu
 from controlplane.pb.quarterdeck.v1 import backup_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2
 from controlplane.pb.quarterdeck.v1 import node_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -11,9 +11,9 @@ import gzip
 import ipaddress
 import json
 import ssl
-import sys
 import tarfile
 from collections.abc import AsyncIterator, Callable
+from compression import zstd
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -29,11 +29,6 @@ from node.images.platforms import platform_here
 from tests.unit.node.images.node import Node, configuration
 from tests.unit.node.images.registry import INDEX, MANIFEST, TOKEN, FakeRegistry, refusal, serving
 from tests.unit.node.images.support import digest, directory, layer, link, tar
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 HERE = dict(zip(("os", "architecture"), platform_here().split("/"), strict=False))
 IS_X86 = HERE["architecture"] == "amd64"

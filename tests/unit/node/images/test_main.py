@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from chaos.releases import unpack_trusted
 from controlplane.base.compression import compress
 from node.images.__main__ import main
 from node.images.archive import DiskRoom, open_archive
@@ -77,7 +76,7 @@ def test_an_image_without_its_layers_does_not_cost_another_one_the_same(tmp_path
 def test_a_place_that_no_file_can_have_costs_only_its_image(tmp_path: Path, place: str) -> None:
     odd, good = tmp_path / "odd", save(tmp_path / "good", "good:1")
     with tarfile.open(saved_with(tmp_path / "odd.tar", Layers=[place])) as archive:
-        unpack_trusted(archive, odd)
+        archive.extractall(odd, filter="data")
     done = CliRunner().invoke(main, [str(odd), str(good)])
     assert (done.exit_code, type(done.exception)) == (1, SystemExit)
     assert done.stderr.startswith(f"Left out: {odd}: docker.io/library/app:1: ")

@@ -5,7 +5,7 @@ import warnings
 
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_internal_dot_v1_dot_manager__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
