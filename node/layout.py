@@ -286,6 +286,6 @@ def read_json(path: Path) -> dict[str, Any] | None:
     """Return the JSON object in a file. None if the file does not exist, or contains no JSON object."""
     try:
         value = json.loads(path.read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     return value if isinstance(value, dict) else None

@@ -16,7 +16,7 @@ async def settle(iterations: int = 60) -> None:
         await asyncio.sleep(0)
 
 
-async def eventually(condition: Callable[[], _T], *, timeout_s: float = 60.0, period_s: float = 0.01) -> _T:
+async def eventually[T](condition: Callable[[], _T], *, timeout_s: float = 60.0, period_s: float = 0.01) -> _T:
     """Return the first true result, and let other tasks run meanwhile. Raises AssertionError after the timeout."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
@@ -26,7 +26,7 @@ async def eventually(condition: Callable[[], _T], *, timeout_s: float = 60.0, pe
     return result
 
 
-def wait_until(condition: Callable[[], _T], timeout_s: float = 60.0, *, period_s: float = 0.02) -> _T:
+def wait_until[T](condition: Callable[[], _T], timeout_s: float = 60.0, *, period_s: float = 0.02) -> _T:
     """Like ``eventually``, but block the thread."""
     deadline_s = time.monotonic() + timeout_s
     while not (result := condition()):

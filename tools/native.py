@@ -154,7 +154,7 @@ def build_in_environment(target: Path) -> None:
                 subprocess.run([*pip, *locked, "--target", str(tools)], check=True)
                 sys.path.insert(1, str(tools))  # in the first position, mypy would not find its stubs
             build(target)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             failed.touch()
             raise
         finally:

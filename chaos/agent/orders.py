@@ -352,7 +352,7 @@ def _pid(path: Path) -> int:
         stat = stat_of(int(record["pid"]))
         mine = stat is not None and stat.start_ticks == record["start_ticks"] and record["boot_id"] == boot_id()
         return int(record["pid"]) if mine else 0
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return 0
 
 

@@ -222,7 +222,7 @@ async def _until_interrupted(session: Coroutine[Any, Any, RunResult]) -> RunResu
         loop.add_signal_handler(signum, interrupt, signum)
     try:
         return await task
-    except (asyncio.CancelledError, QuarterdeckError):
+    except asyncio.CancelledError, QuarterdeckError:
         if received:  # Ctrl-C also reaches the commands that set up the machines, which then fail
             raise KeyboardInterrupt from None
         raise

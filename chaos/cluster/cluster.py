@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, ClassVar, Final, ParamSpec, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 from chaos.cluster.links import Links, links_of
 from chaos.cluster.machine_cluster import MachineCluster
@@ -30,7 +30,6 @@ from controlplane.local.cluster import LocalCluster
 
 __all__ = ["NAMESPACE", "OWN_KEYS", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 NAMESPACE: Final = "default"
@@ -159,7 +158,7 @@ class TestCluster:
         try:
             async with asyncio.timeout(_LOOK_S):
                 found = await appointment(self.kv, serializable=True)
-        except (TimeoutError, StatusError):
+        except TimeoutError, StatusError:
             return self.seen.manager
         return found.replica if found is not None else None
 
@@ -189,7 +188,7 @@ class TestCluster:
                 await self.clock.sleep(_ASK_AGAIN_S)
 
 
-async def run_in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_thread[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a function in a thread, and wait for its end even if the caller is cancelled. Otherwise a fault could be
     undone while it is still being injected. The event loop stays free for the load."""
     work = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
@@ -202,7 +201,7 @@ async def run_in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwa
         raise
 
 
-async def await_to_end(work: Coroutine[Any, Any, T]) -> T:
+async def await_to_end[T](work: Coroutine[Any, Any, T]) -> T:
     """Await ``work`` to its end even if the caller is cancelled once, before or meanwhile. If the caller is cancelled
     twice, the work is cancelled or not started.
 

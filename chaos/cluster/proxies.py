@@ -126,7 +126,7 @@ class FaultLease:
                 with closing(writer):
                     writer.write(json.dumps(asdict(order)).encode() + b"\n")
                     answer = json.loads(await reader.readline())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return name
         self.tallies |= {(name, caller, service): CallTally(**counts) for caller, service, counts in answer}
         return ""

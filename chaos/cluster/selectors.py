@@ -33,7 +33,7 @@ import difflib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeVar
+from typing import Final
 
 from chaos.cluster.observe import ObservedPod
 from controlplane.base.errors import ConfigError, StatusError
@@ -87,8 +87,6 @@ SELECTORS: Final[Mapping[str, str]] = {
 #: The selectors that ``labels`` can narrow: by the labels of nodes, and by those of pods.
 OF_NODES: Final = ("node", "all-nodes")
 _OF_PODS: Final = ("pod", "all-pods", "pod-of", "container", "node-of-pod", "busiest-node", "zone-of-pod")
-
-T = TypeVar("T")
 
 
 class TargetError(ConfigError):
@@ -325,12 +323,12 @@ def _narrow(found: Sequence[str], mode: str, value: int, rand: Rand) -> tuple[st
     return tuple(sorted(sample(found, count, rand)))
 
 
-def pick(among: Sequence[T], rand: Rand) -> T:
+def pick[T](among: Sequence[T], rand: Rand) -> T:
     """Return a random element."""
     return among[rand.randint(0, len(among) - 1)]
 
 
-def sample(among: Sequence[T], count: int, rand: Rand) -> list[T]:
+def sample[T](among: Sequence[T], count: int, rand: Rand) -> list[T]:
     """Return ``count`` random elements without repetition."""
     left = list(among)
     return [left.pop(rand.randint(0, len(left) - 1)) for _ in range(min(count, len(left)))]

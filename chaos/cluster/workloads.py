@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from google.protobuf.message import Message
 
@@ -38,7 +38,6 @@ __all__ = [
     "workload_of",
 ]
 
-M = TypeVar("M", bound=Message)
 
 Workload = Deployment | StatefulSet | DaemonSet
 #: The message type of each kind of workload.
@@ -56,12 +55,12 @@ async def read_workload(client: ApiClient, name: WorkloadName) -> Workload:
     return found
 
 
-async def list_messages(client: ApiClient, kind: type[M], namespace: str = "") -> list[M]:
+async def list_messages[M: Message](client: ApiClient, kind: type[M], namespace: str = "") -> list[M]:
     """List the objects of a kind as its messages, also if the client gets them as ``Unstructured``. Raises ApiError."""
     return [_typed(obj, kind) for obj in (await client.list(info_of(kind).as_type, namespace=namespace)).items]
 
 
-def _typed(obj: Any, kind: type[M]) -> M:
+def _typed[M: Message](obj: Any, kind: type[M]) -> M:
     return obj if isinstance(obj, kind) else as_message(obj, kind)
 
 

@@ -30,7 +30,7 @@ async def _or_heal(trial: Trial, work: Awaitable[Any]) -> Any:
     Toolkit then plays no rollbacks."""
     try:
         return await work
-    except (QuarterdeckError, asyncio.CancelledError):
+    except QuarterdeckError, asyncio.CancelledError:
         with keep_cancellation():
             await trial.undo_all()
         raise

@@ -163,7 +163,7 @@ async def _trial(cluster: TestCluster, lookout: ReplicaObserver) -> Trial:
     try:
         async with asyncio.timeout(_SETTLE_S):
             wanted = await cluster.count_wanted()
-    except (TimeoutError, StatusError):
+    except TimeoutError, StatusError:
         wanted = 0  # no replica answers, so the number is unknown, and probes that need it do not wait
     trial = Trial(
         cluster=cluster, lookout=lookout, experiment=_EXPERIMENT, n=1, rand=cluster.rand, wanted=wanted, by=RUN.name,

@@ -230,7 +230,7 @@ class ProviderReader(ValueReader):
             if kind and found[name] is not None:
                 try:
                     found[name] = _CONVERSIONS[kind](found[name])
-                except (TypeError, ValueError):
+                except TypeError, ValueError:
                     self.refuse(f"{where}.{name}", f"the value of the environment variable {key} is not a valid {kind}")
         return found
 

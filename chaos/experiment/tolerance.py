@@ -56,7 +56,7 @@ def json_path(text: str) -> tuple[Step, ...]:
 def _in_range(answer: Any, low: float, high: float) -> bool:
     try:
         return Decimal(low) <= Decimal(answer) <= Decimal(high)
-    except (ArithmeticError, TypeError, ValueError):  # the answer is not a number
+    except ArithmeticError, TypeError, ValueError:  # the answer is not a number
         return False
 
 

@@ -337,7 +337,7 @@ async def _agent_serves(cluster: TestCluster, name: str) -> bool:
                 return b" 200 " in await reader.readline()
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
 
 

@@ -140,7 +140,7 @@ class KubeClient:
             why = f"{method} {path} got no answer in {self.limit_s} s. {trouble}"
             raise RequestFailedError(why.strip()) from error
 
-    async def watch(self, path: str) -> AsyncGenerator[tuple[str, Any], None]:
+    async def watch(self, path: str) -> AsyncGenerator[tuple[str, Any]]:
         """Yield the type and the object of all events, starting with the existing objects. A broken watch continues on
         the next server. It starts again with the existing objects if its revision was compacted."""
         version = ""

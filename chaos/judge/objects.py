@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from chaos.history import ObjectSeen
 from controlplane.base.errors import ConfigError
@@ -118,11 +118,8 @@ class RecordedBudget:
     required: int = 0
 
 
-F = TypeVar("F")
-
-
 @dataclass(slots=True)
-class Life(Generic[F]):
+class Life[F]:
     """The recorded states of one object, oldest first. ``gone_ns`` is None if the object existed until the end."""
 
     kind: str

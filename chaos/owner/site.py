@@ -235,7 +235,7 @@ class Site:
         try:
             async with asyncio.timeout(_REQUEST_S), aiohttp.request("GET", url) as answer:
                 stored = await answer.read()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             stored = b"".join(path.read_bytes() for path in self.row_files(name))
         return len(wanted - set(stored.split()))
 

@@ -120,7 +120,7 @@ def _began(header: Header, window: Window) -> datetime | None:
         return None
     try:
         return datetime.fromtimestamp((header.anchor_wall_ms + (window.begin_ns - header.anchor_ns) / 1e6) / 1e3, UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None
 
 

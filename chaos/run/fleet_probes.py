@@ -53,7 +53,7 @@ async def _findings(trial: Trial) -> list[dict[str, Any]]:
     done = await run_in_thread(machines.ask, name, *machines.command(name), "status", "-o", "json")
     try:
         return list(json.loads(done.stdout)["findings"])
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return [{"what": f"qd status has failed: {done.stderr.strip()}"}]
 
 

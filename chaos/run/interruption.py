@@ -7,16 +7,14 @@ import os
 import signal
 import stat
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from controlplane.cli.common import err
 
 __all__ = ["interruptible"]
 
-T = TypeVar("T")
 
-
-async def interruptible(work: Coroutine[Any, Any, T]) -> T:
+async def interruptible[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that Ctrl-C, SIGTERM or SIGHUP cancels, so that its clean-up, which undoes the faults, can
     finish. A second Ctrl-C or SIGTERM also cancels the clean-up.
 

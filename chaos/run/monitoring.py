@@ -163,7 +163,7 @@ class Monitor:
         try:
             async with asyncio.timeout(_SETTINGS_S):
                 backups = await read_settings(self._cluster.client) or BackupSettings(enabled=False)
-        except (TimeoutError, StatusError):
+        except TimeoutError, StatusError:
             return 0
         location = backups.place if backups.enabled else self._cluster.local.archive_location
         if not location or "://" in location:

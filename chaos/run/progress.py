@@ -184,7 +184,7 @@ class RunProgress:
             if run not in self._verdicts:
                 try:
                     self._verdicts[run] = str(json.loads((run / "report.json").read_text(encoding="utf-8"))["verdict"])
-                except (FileNotFoundError, KeyError, TypeError, ValueError):
+                except FileNotFoundError, KeyError, TypeError, ValueError:
                     self._verdicts[run] = "no readable verdict"
             found.append({"run": run.name, "verdict": self._verdicts[run]})
         return found
@@ -197,7 +197,7 @@ class RunProgress:
             if now_s - judged.stat().st_mtime > _SHOWN_S:
                 return None
             return str(json.loads(judged.read_text(encoding="utf-8"))["verdict"])
-        except (FileNotFoundError, KeyError, TypeError, ValueError):  # it does not exist yet, or is incomplete
+        except FileNotFoundError, KeyError, TypeError, ValueError:  # it does not exist yet, or is incomplete
             return "" if now_s - history.stat().st_mtime <= _SILENT_S else None
 
     def _read(self) -> None:

@@ -59,7 +59,7 @@ def hurried(path: Path) -> str:
     return text
 
 
-def _values(nodes: Sequence[yaml.Node], key: str) -> list[yaml.Node]:
+def _values(nodes: Sequence[yaml.Node | None], key: str) -> list[yaml.Node]:
     mappings = (node for node in nodes if isinstance(node, yaml.MappingNode))
     return [value for node in mappings for name, value in node.value if name.value == key]
 

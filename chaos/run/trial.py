@@ -283,7 +283,7 @@ async def undo_entry(cluster: TestCluster, entry: Entry) -> None:
     for undo in reversed(entry.injection.undo):
         try:
             await fault_named(undo.fault).undo(cluster, undo)
-        except (FaultError, ConfigError):
+        except FaultError, ConfigError:
             raise
         except (QuarterdeckError, OSError) as error:
             raise FaultError(f"{entry.injection.says}: undoing failed: {error}") from error

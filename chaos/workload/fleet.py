@@ -108,7 +108,7 @@ class FleetClients:
         acknowledged = set(self._acknowledged)
         try:
             stored = await self._request("GET", f"http://{self._host}:{ROWS_PORT}/")
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
         return len(acknowledged), len(acknowledged - set(stored.split()))
 

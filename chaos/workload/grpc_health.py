@@ -30,7 +30,7 @@ class HealthConnection(H2Client):
     def data_received(self, data: bytes) -> None:
         try:
             super().data_received(data)
-        except (ValueError, HPACKError, struct.error):
+        except ValueError, HPACKError, struct.error:
             self.close()  # the call fails
 
     def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:

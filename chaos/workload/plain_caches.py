@@ -43,7 +43,7 @@ class PlainCache:
                     await self._list()
                 if self._revision and await self._watch():
                     continue
-            except (aiohttp.ClientError, OSError):
+            except aiohttp.ClientError, OSError:
                 pass  # after a refused or broken connection, client-go resumes without a list
             await self._clock.sleep(_PAUSE_S)
 
@@ -69,7 +69,7 @@ class PlainCache:
                         return False
                     step: CacheStep = "bookmark" if event["type"] == "BOOKMARK" else "event"
                     self._note(step, event["object"]["metadata"]["resourceVersion"])
-            except (aiohttp.ClientError, OSError, ValueError):  # the last line may be incomplete
+            except aiohttp.ClientError, OSError, ValueError:  # the last line may be incomplete
                 self._note("broken")
                 return False
         self._note("end")

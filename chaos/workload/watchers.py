@@ -114,7 +114,7 @@ class ShortWatches:
             try:
                 async with asyncio.timeout(_BRIEF_S):
                     await watch.follow()
-            except (ApiError, TimeoutError):
+            except ApiError, TimeoutError:
                 pass  # the watch ended on purpose or because of its replica; the next one follows
 
 

@@ -170,7 +170,7 @@ def _converted(obj: Unstructured, api_version: str, spec: Values, status: Values
 def _annotation(obj: Unstructured, name: str) -> Any:
     try:
         return json.loads(obj.metadata.annotations.get(name, "null"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

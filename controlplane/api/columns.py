@@ -158,7 +158,7 @@ def custom_cell(found: Sequence[Any], form: str) -> Any:
         case "date":
             try:
                 return AgeCell((parse_time(value).seconds,))
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 return "<invalid>"
     return value if isinstance(value, str) else _json(value)
 

@@ -85,7 +85,7 @@ def extension_server_of(api_service: Unstructured) -> ExtensionServer | None:
             version_priority=int(spec["versionPriority"]),
             is_available=availability_of(api_service).get("status") == "True",
         )
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return None
 
 

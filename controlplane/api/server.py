@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequ
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.api import lifecycle
 from controlplane.api.access.gate import Access, attributes_of
@@ -71,15 +71,14 @@ _PODS: Final = kind_of_resource("pods")
 #: The operation of calls that the control plane makes itself.
 _OWN: Final = Attributes("")
 _EVICTION: Final = api_pb2.Disruption(reason="EvictionByEvictionAPI", message="Eviction API: evicting")
-_R = TypeVar("_R")
 
 
-def _returning_object(
-    name: str, write: Callable[[ApiServer, _R, Request | None], Coroutine[Any, Any, Stored]]
+def _returning_object[R](
+    name: str, write: Callable[[ApiServer, R, Request | None], Coroutine[Any, Any, Stored]]
 ) -> Callable[..., Coroutine[Any, Any, api_pb2.Object]]:
     """Make the variant of a write for callers in this process, which get a message of their own."""
 
-    async def method(api: ApiServer, request: _R, origin: Request | None = None) -> api_pb2.Object:
+    async def method(api: ApiServer, request: R, origin: Request | None = None) -> api_pb2.Object:
         return _object(await write(api, request, origin))
 
     method.__name__ = name  # flow control takes it as the verb

@@ -342,7 +342,7 @@ class ResourceService:
             await stream.send_initial_metadata(())
             await self._pass_on(place.stream(method, put_back(first, inputs)), stream)
 
-    async def _pass_on(self, messages: AsyncGenerator[Any, None], stream: AnswerStream) -> None:
+    async def _pass_on(self, messages: AsyncGenerator[Any], stream: AnswerStream) -> None:
         # Close the messages now, and not at garbage collection, so that the agent stops the command of this call.
         async with aclosing(messages), self.streams.guard(StreamKind.TRANSFER):
             async for message in messages:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 
 import click
 
@@ -13,7 +13,6 @@ from controlplane.base.options import parse_seconds
 
 __all__ = ["SYNC_PERIOD_MAX_S", "SYNC_PERIOD_MIN_S", "AutoscalerSettings", "autoscaler_options"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 SYNC_PERIOD_MIN_S: Final = 1
 SYNC_PERIOD_MAX_S: Final = 3600
@@ -78,7 +77,7 @@ class AutoscalerSettings:
         return [word for flag in changed for word in (flag.name, flag.text(getattr(self, flag.field)))]
 
 
-def autoscaler_options(command: F) -> F:
+def autoscaler_options[F: Callable[..., Any]](command: F) -> F:
     """Add the flags to a command."""
     for flag in reversed(_FLAGS):
         default = flag.text(getattr(AutoscalerSettings(), flag.field))

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from controlplane.base.limits import MIB
 from controlplane.base.plain_metrics import LabeledCounter, LabeledGauge
 
 __all__ = ["CACHES_BYTES_MAX", "HITS", "MISSES", "ByteLimitedCache", "CacheBudget"]
 
-_T = TypeVar("_T")
 #: The size of all caches of a process together.
 CACHES_BYTES_MAX: Final = 192 * MIB
 #: Memory that each entry needs in addition to its stated size: the tuples of key and value, and the slot in the table.
@@ -37,7 +36,7 @@ class CacheBudget:
 _OF_THE_PROCESS: Final = CacheBudget(CACHES_BYTES_MAX)
 
 
-class ByteLimitedCache(Generic[_T]):
+class ByteLimitedCache[T]:
     """A cache that evicts its oldest entries when it exceeds ``bytes_max`` or its budget. The budget never forgets a
     cache, so create caches at module level. ``name`` is the label in the metrics, and must be unique."""
 
@@ -47,11 +46,11 @@ class ByteLimitedCache(Generic[_T]):
         self._bytes_max = bytes_max
         self._bytes, self._hits, self._misses = _BYTES.labels(name), HITS.labels(name), MISSES.labels(name)
         # A plain dictionary would search its first entry among the slots of all evicted ones.
-        self._made: OrderedDict[Hashable, tuple[_T, int]] = OrderedDict()
+        self._made: OrderedDict[Hashable, tuple[T, int]] = OrderedDict()
         self._budget = budget
         budget.caches.append(self)
 
-    def get(self, key: Hashable) -> _T | None:
+    def get(self, key: Hashable) -> T | None:
         """The cached result for a key, or None."""
         if (found := self._made.get(key)) is None:
             self._misses.value += 1
@@ -59,12 +58,12 @@ class ByteLimitedCache(Generic[_T]):
         self._hits.value += 1
         return found[0]
 
-    def peek(self, key: Hashable) -> _T | None:
+    def peek(self, key: Hashable) -> T | None:
         """Look up a key as :meth:`get` does, but count neither a hit nor a miss."""
         found = self._made.get(key)
         return None if found is None else found[0]
 
-    def keep(self, key: Hashable, made: _T, size: int) -> _T:
+    def keep(self, key: Hashable, made: T, size: int) -> T:
         """Store ``made`` under a key, and return it. ``size`` is the size of both in bytes."""
         size, budget, before = size + _ENTRY_BYTES, self._budget, self._made.pop(key, None)
         self._made[key] = made, size
@@ -78,7 +77,7 @@ class ByteLimitedCache(Generic[_T]):
             full.pop(next(iter(full._made)))
         return made
 
-    def pop(self, key: Hashable) -> _T | None:
+    def pop(self, key: Hashable) -> T | None:
         """Remove the result for a key, and return it. None if there is none."""
         made, size = self._made.pop(key, (None, 0))
         self._bytes.value -= size

@@ -81,7 +81,7 @@ def _cancel_requests() -> int:
     return 0 if task is None else task.cancelling()
 
 
-def shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def shared_task[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a request that several callers await through ``asyncio.shield``. If they are all cancelled, nobody needs
     its refusal, which asyncio would log as a bug."""
 
@@ -103,7 +103,7 @@ class TaskGroup(asyncio.TaskGroup):
         self._children: set[asyncio.Task[Any]] = set()
         return await super().__aenter__()
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         child = super().create_task(coro, **options)
         self._children.add(child)
         child.add_done_callback(self._children.discard)

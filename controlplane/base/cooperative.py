@@ -24,7 +24,7 @@ from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
 from itertools import chain
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
@@ -38,7 +38,6 @@ __all__ = [
     "steps_of", "wake_in_turn",
 ]  # fmt: skip
 
-P = ParamSpec("P")
 T = TypeVar("T")
 #: Work that is divided into parts.
 Parts = Generator[None, None, T]
@@ -230,7 +229,7 @@ class CooperativeLoop:
         self._iteration, self._end_s = self._queue.iteration, self._clock.monotonic() + seconds
 
 
-async def run_cooperatively(parts: Parts[T], clock: Clock) -> T:
+async def run_cooperatively[T](parts: Parts[T], clock: Clock) -> T:
     """Run all parts of some work, and return its result."""
     turns = CooperativeLoop(clock)
     while True:
@@ -254,7 +253,7 @@ _spare: Final = threading.local()
 _long_calls: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Lock]] = WeakKeyDictionary()
 
 
-async def call_cooperatively(size_bytes: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def call_cooperatively[**P, T](size_bytes: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a pure function that works on an object of ``size_bytes``. If the object is large, the event loop continues
     whenever the function calls :func:`let_others_run`.
 
@@ -296,19 +295,19 @@ def let_others_run() -> None:
         call.parent.switch()
 
 
-def steps_of(items: Sequence[T]) -> Iterable[Sequence[T]]:
+def steps_of[T](items: Sequence[T]) -> Iterable[Sequence[T]]:
     """Divide the items into steps, and call :func:`let_others_run` between two steps."""
     return (items,) if len(items) <= _STEP_ITEMS else _steps_of(items)
 
 
-def _steps_of(items: Sequence[T]) -> Iterable[Sequence[T]]:
+def _steps_of[T](items: Sequence[T]) -> Iterable[Sequence[T]]:
     for start in range(0, len(items), _STEP_ITEMS):
         if start:
             let_others_run()
         yield items[start : start + _STEP_ITEMS]
 
 
-def in_steps(items: Sequence[T]) -> Iterable[T]:
+def in_steps[T](items: Sequence[T]) -> Iterable[T]:
     """Iterate over the items, and call :func:`let_others_run` from time to time."""
     return items if len(items) <= _STEP_ITEMS else chain.from_iterable(_steps_of(items))
 

@@ -191,7 +191,7 @@ class Listener:
         for _ in range(_ACCEPTED_AT_ONCE):
             try:
                 connection, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 _log.warning("event=accept_failed port=%s error=%r", self._name, str(error))

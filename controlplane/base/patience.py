@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
 
@@ -26,8 +26,6 @@ _MARGIN: Final = 4.0
 _HALF_LIFE_S: Final = 10.0
 #: :func:`within` waits in this many steps, so that a pause of its own process uses up only one of them.
 _STEPS: Final = 4
-
-T = TypeVar("T")
 
 
 class Patience:
@@ -81,7 +79,7 @@ class Stopwatch:
         return self._counted_s
 
 
-async def within(clock: Clock, limit_s: float, awaitable: Awaitable[T]) -> T:
+async def within[T](clock: Clock, limit_s: float, awaitable: Awaitable[T]) -> T:
     """Return the result of ``awaitable``. Time in which this process is late does not count towards ``limit_s``.
 
     Raises:

@@ -347,7 +347,7 @@ class Authority:
         """Return whether this authority signed a certificate (PEM)."""
         try:
             x509.load_pem_x509_certificate(certificate).verify_directly_issued_by(self._certificate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             return False
         return True
 
@@ -369,7 +369,7 @@ def issued_by(authorities: bytes, certificate: bytes) -> bool:
     for authority in x509.load_pem_x509_certificates(authorities):
         try:
             found.verify_directly_issued_by(authority)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             continue
         return True
     return False

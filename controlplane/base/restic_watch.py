@@ -43,7 +43,7 @@ def names_other_program(lock_json: str, now_ms: int) -> bool:
         return is_tested and psutil.Process(lock["pid"]).name() != "restic"
     except psutil.NoSuchProcess:
         return False
-    except (ValueError, KeyError, TypeError, psutil.AccessDenied):  # the lock or the process is unknown
+    except ValueError, KeyError, TypeError, psutil.AccessDenied:  # the lock or the process is unknown
         return True
 
 

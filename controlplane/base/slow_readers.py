@@ -24,7 +24,7 @@ def unsent_bytes(transport: Any) -> int:
     if (connection := transport.get_extra_info("socket")) is not None:
         try:
             size += struct.unpack("i", fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)))[0]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # the socket is closed, or the system is not Linux
     return size
 

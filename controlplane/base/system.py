@@ -49,7 +49,7 @@ def is_shutting_down() -> bool:
     command = ["systemctl", "is-system-running"]
     try:
         state = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_SYSTEMD_S).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return state.strip() == "stopping"
 

@@ -14,7 +14,7 @@ import threading
 _INTERRUPT_S = 5
 
 
-def _end_with_input(child: "subprocess.Popen[bytes]") -> None:
+def _end_with_input(child: subprocess.Popen[bytes]) -> None:
     os.read(0, 1)
     child.send_signal(signal.SIGINT)  # restic removes its locks
     threading.Event().wait(_INTERRUPT_S)

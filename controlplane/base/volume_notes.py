@@ -46,7 +46,7 @@ def volumes_in(state_dir: Path) -> list[VolumeNote]:
     try:
         saved = json.loads((state_dir / _FILE).read_bytes())["volumes"]
         notes = {one["handle"]: VolumeNote(one["handle"], one["claim"], int(one["backup_ms"])) for one in saved}
-    except (OSError, ValueError, KeyError, TypeError):  # a volume without a note counts as one without a backup
+    except OSError, ValueError, KeyError, TypeError:  # a volume without a note counts as one without a backup
         notes = {}
     return [notes.get(name, VolumeNote(name)) for name in names if not name.startswith(".") and name != "lost+found"]
 

@@ -110,7 +110,7 @@ class WorkMarks:
         return await in_steps(_exit_without_memory(work), partial(self.set, name), self.clear)
 
 
-async def _exit_without_memory(work: Coroutine[Any, Any, T]) -> T:
+async def _exit_without_memory[T](work: Coroutine[Any, Any, T]) -> T:
     try:
         return await work
     except MemoryError:
@@ -118,7 +118,7 @@ async def _exit_without_memory(work: Coroutine[Any, Any, T]) -> T:
 
 
 @coroutine
-def in_steps(
+def in_steps[T](
     work: Coroutine[Any, Any, T], begin: Callable[[], None], end: Callable[[], None]
 ) -> Generator[Any, Any, T]:
     """Run ``work`` as ``await`` does. Call ``begin`` before each of its steps, and ``end`` after each."""

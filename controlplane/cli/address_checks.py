@@ -77,7 +77,7 @@ def holder_of(host: str) -> str:
                 for frame in link.frames():
                     if isinstance(frame, NamedMessage) and frame.message.kind is MessageKind.ADVERT:
                         return frame.name
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return "<unknown>"
     return f"<the host {claimant}>" if (claimant := _claimant(host)) else "<none>"
 
@@ -105,7 +105,7 @@ def _claimant(host: str) -> str:
                 select.select(link.sockets[1:], [], [], _PROBE_S)
                 if claimant := next(link.claimants(), b""):
                     return claimant.hex(":")
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return ""
     return ""
 

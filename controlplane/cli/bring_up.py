@@ -291,5 +291,5 @@ async def _answers(service: Service) -> bool:
                 return bool(await reader.read(1))
         finally:
             writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False

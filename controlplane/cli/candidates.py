@@ -81,7 +81,7 @@ def _quickly(work: Coroutine[Any, Any, list[str]]) -> list[str]:
 
     try:
         return asyncio.run(ask())
-    except (QuarterdeckError, click.UsageError, TimeoutError):
+    except QuarterdeckError, click.UsageError, TimeoutError:
         return []
 
 

@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeVar
+from typing import IO, TYPE_CHECKING, Any, NoReturn, Protocol
 
 import click
 from rich.console import Console
@@ -73,9 +73,6 @@ err = _Messages(stderr=True, highlight=False, soft_wrap=True, markup=False, emoj
 #: Keys in a command's context: the task that finds out why there is no answer, and its result.
 _LOOK = "quarterdeck.look"
 _OBSTACLE = "quarterdeck.obstacle"
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Client(ApiClient, Protocol):
@@ -389,7 +386,7 @@ def api_error_text(error: ApiError, about: str = "") -> str:
     return f"Error from server ({error.reason or error.code.name}): {about}{error.message}{''.join(causes)}"
 
 
-def coroutine(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+def coroutine[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Make a click command from an async function. Expected errors become a message and an exit code."""
 
     @wraps(function)

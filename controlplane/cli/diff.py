@@ -71,7 +71,7 @@ async def diff(
             after = await live_contents(settings_of(context), encryption_provider_config)
         else:
             after = await _contents(Source(other, key_file=key_file), encryption_provider_config)
-    except (ConfigError, UnavailableError):
+    except ConfigError, UnavailableError:
         raise  # these errors already have the right exit code
     except ApiError as error:
         raise CommandError(api_error_text(error), EXIT_USAGE) from error

@@ -76,7 +76,7 @@ class NodeEviction:
             )
             self.say(f"evicting pod {queue_key(pod)}")
             self.evicted.add(meta.uid)
-        except (NotFoundError, ConflictError):
+        except NotFoundError, ConflictError:
             pass  # the pod was removed or changed meanwhile, and the next list shows it
         except ApiError as error:
             if error.reason != "TooManyRequests":

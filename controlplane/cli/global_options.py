@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import click
 from click.core import ParameterSource
@@ -56,7 +56,7 @@ class Refusal:
 
 
 #: A decision, or a function that decides from the context of the command.
-Rule: TypeAlias = Use | Refusal | Callable[[click.Context], Use | Refusal]
+type Rule = Use | Refusal | Callable[[click.Context], Use | Refusal]
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,7 +107,7 @@ def _ends(text: str) -> Iterator[int]:
                     break
                 _, at = _JSON.raw_decode(text, blank.end())
                 yield at
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass  # the rest is YAML, or the parser will report the error
     yield from (divider.start() for divider in _DIVIDER.finditer(text, at) if divider.start() > at)
     yield len(text)

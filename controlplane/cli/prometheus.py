@@ -203,7 +203,7 @@ async def _http_status(url: str, ca: Path | None = None) -> int | None:
             session.get(url, ssl=tls, server_hostname=None if ca is None else SERVER_NAME) as response,
         ):
             return response.status
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return None
 
 
@@ -214,7 +214,7 @@ async def _has_samples(address: str) -> bool:
             session.get(f"http://{address}/api/v1/query", params={"query": _HAS_SAMPLES}) as response,
         ):
             return response.ok and bool((await response.json())["data"]["result"])
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return False  # Prometheus does not listen yet
 
 

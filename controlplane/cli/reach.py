@@ -116,7 +116,7 @@ async def _with_tls(host: str, port: int, tls: Reloader) -> str | None:
             chosen, accepted = await _shake_hands(host, port, context)
     except ssl.SSLCertVerificationError as error:
         return _why_not_trusted(host, error)
-    except (ssl.SSLError, ConnectionResetError, TimeoutError):
+    except ssl.SSLError, ConnectionResetError, TimeoutError:
         return await _without_tls(host, port)
     if not accepted:
         return f"refuses the certificate {tls.files.cert}: it has expired, was revoked, or belongs to another cluster"
@@ -157,7 +157,7 @@ async def _plain_answer(host: str, port: int) -> bytes:
         async with asyncio.timeout(_PLAIN_LOOK_S):
             header = await reader.readexactly(_FRAME_HEADER_BYTES)
         return _HTTP2 if header[3] == _SETTINGS else _HTTP1 if header.startswith(_HTTP1) else b""
-    except (asyncio.IncompleteReadError, ConnectionError, TimeoutError):
+    except asyncio.IncompleteReadError, ConnectionError, TimeoutError:
         return b""
     finally:
         writer.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -12,10 +12,8 @@ from controlplane.cli.old_access import old_access_option
 
 __all__ = ["choice_options", "print_settings"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def choice_options(function: F) -> F:
+def choice_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options of ``RestoreChoices``, and ``--old-access``."""
     function = old_access_option(function)
     function = click.option(

@@ -11,7 +11,7 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -97,8 +97,6 @@ __all__ = [
     "update_running",
 ]
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 #: The allowed keys of the configuration file and their types. The key ``node`` corresponds to the option ``--no-node``.
 _KEYS: Final[dict[str, type]] = {
@@ -112,7 +110,7 @@ _POLL_S: Final = 0.25
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
-def machine_options(function: F) -> F:
+def machine_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that all commands share that run a machine."""
     for option in reversed(
         (
@@ -268,7 +266,7 @@ async def end_if_duplicate(folder: Path) -> None:
         fail(str(error), EXIT_REMOVED)
 
 
-async def until_stopped(
+async def until_stopped[T](
     work: Coroutine[Any, Any, T],
     *,
     anew: Callable[[], None] | None = None,

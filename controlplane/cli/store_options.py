@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.external.config import PASSWORD_VARIABLE, SCHEME, StoreConfig, read_password
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 CREDENTIALS: Final = {
     "store-ca": "CA certificate of that etcd (PEM); turns TLS on.",
@@ -23,7 +21,7 @@ CREDENTIALS: Final = {
 }
 
 
-def etcd_options(function: F) -> F:
+def etcd_options[F: Callable[..., Any]](function: F) -> F:
     for name, text in reversed(CREDENTIALS.items()):
         function = click.option(f"--{name}", metavar="NAME" if name == "store-user" else "FILE", help=text)(function)
     return function

@@ -76,7 +76,7 @@ async def wait_replicas(cluster: LocalCluster, waiter: Waiter) -> None:
             try:
                 async with session.get(f"http://{address}/readyz") as response:
                     return response.status == 200
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 return False
 
         while True:

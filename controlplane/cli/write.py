@@ -217,7 +217,7 @@ async def _delete(http: HttpClient, one: ObjectQuery, options: Mapping[str, Any]
     """
     try:
         uid: str = (await http.ask("GET", one.path))["metadata"].get("uid", "")
-    except (NotFoundError, UnavailableError):
+    except NotFoundError, UnavailableError:
         raise
     except ApiError:  # the user may only delete the object, or its stored value is damaged
         uid = ""

@@ -7,15 +7,14 @@ a new message, so callers cannot compare objects by identity.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 __all__ = ["EncodedObjects"]
 
-K = TypeVar("K")
 T = TypeVar("T")
 
 
-class EncodedObjects(MutableMapping[K, T], Generic[K, T]):
+class EncodedObjects[K, T](MutableMapping[K, T]):
     """A mapping whose values are messages of one type."""
 
     __slots__ = ("_decode", "_encoded")

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Self, TypeVar, cast
+from typing import Any, Final, Self, TypeVar, cast
 
 import grpc
 
@@ -46,7 +46,7 @@ _NOT_ANSWERED: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Acknowledged(Generic[ResponseT]):
+class Acknowledged[ResponseT]:
     """The write was applied at ``revision``. ``endpoint`` is the replica that answered."""
 
     revision: int

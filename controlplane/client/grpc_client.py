@@ -289,7 +289,7 @@ class _RemoteCalls:
         return known[1]
 
 
-def _retried(request: RequestT, first_attempt_index: int) -> RequestT:
+def _retried[RequestT](request: RequestT, first_attempt_index: int) -> RequestT:
     """Copy a write request for a retry. The copy contains the log index at the first attempt, because another replica
     cannot know it."""
     again = copy.deepcopy(request)

@@ -101,7 +101,7 @@ class HttpClient:
                     if event["type"] == "ERROR":
                         raise _error(event["object"].get("code"), event["object"])
                     yield event
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 return  # the caller watches again from the last version, as after a regular end
 
     async def _send(

@@ -63,7 +63,7 @@ def version_of(obj: Any) -> int:
     return int(obj.metadata.resourceVersion or 0)
 
 
-class Informer(Generic[ObjT]):
+class Informer(Generic[ObjT]):  # noqa: UP046 - the kinds of ObjT are listed once
     """A live cache of the objects of one kind. Selectors may restrict it to some of them."""
 
     def __init__(

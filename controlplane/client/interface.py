@@ -63,7 +63,7 @@ class WatchType(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class WatchEvent(Generic[ObjT]):
+class WatchEvent(Generic[ObjT]):  # noqa: UP046 - the kinds of ObjT are listed once
     """A change of an object. ``object`` is the last state for DELETED, and None for a bookmark."""
 
     type: WatchType
@@ -72,7 +72,7 @@ class WatchEvent(Generic[ObjT]):
 
 
 @dataclass(frozen=True, slots=True)
-class ListResult(Generic[ObjT]):
+class ListResult(Generic[ObjT]):  # noqa: UP046 - the kinds of ObjT are listed once
     """A page of objects at one revision. ``incomplete`` is set only for the control plane and the agents: it names
     the values that cannot be read. For other callers, such a list raises UnreadableError."""
 

@@ -65,7 +65,7 @@ async def disk_problem(metrics_endpoint: str) -> str:
 
     try:
         return await asyncio.to_thread(ask) if metrics_endpoint else ""
-    except (OSError, HTTPException):  # the process does not run
+    except OSError, HTTPException:  # the process does not run
         return ""
 
 

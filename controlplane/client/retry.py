@@ -11,7 +11,7 @@ The requests of one client share a :class:`RetryBudget`, so that their retries c
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
@@ -27,7 +27,6 @@ __all__ = ["LOG_INDEX_KEY", "AttemptTimeout", "RetryBudget", "log_index_in", "re
 #: of an etcd write contains it.
 LOG_INDEX_KEY: Final = "qd-log-index"
 
-T = TypeVar("T")
 
 _BACKOFF_BASE_S = 0.01
 _BACKOFF_CAP_S = 0.25
@@ -79,7 +78,7 @@ class RetryBudget:
         return min(_OVERDRAWN_S * (0.25 + 0.75 * self._rand.random()), deadline_s - now_s - _BACKOFF_CAP_S)
 
 
-async def retry_unavailable(
+async def retry_unavailable[T](
     attempt: Callable[[float, int], Awaitable[T]],
     *,
     what: str,

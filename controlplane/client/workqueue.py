@@ -25,7 +25,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 from controlplane.base.backoff import doubled
 from controlplane.base.cancellation import TaskGroup
@@ -54,7 +54,7 @@ _IDLE_S = 3600.0
 _ROUNDS_FREE: Final = 10
 
 
-class WorkQueue(Generic[KeyT]):
+class WorkQueue[KeyT: Hashable]:
     """A named queue of keys.
 
     Args:

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
@@ -54,8 +54,6 @@ _GROUPS: Final = "groups/"
 _UNINITIALIZED: Final = "node.cloudprovider.kubernetes.io/uninitialized"
 _NOT_BALANCED: Final = "node.kubernetes.io/exclude-from-external-load-balancers"
 _FINALIZER: Final = "service.kubernetes.io/load-balancer-cleanup"
-
-_T = TypeVar("_T", Node, Service)
 
 
 class CloudControllers:
@@ -254,7 +252,7 @@ class CloudControllers:
                     marked.metadata.finalizers.append(_FINALIZER)
                     service = await self._client.update(marked)
                 ingress = await balancers.ensure(service, [node for node in self._nodes.list() if _is_balanced(node)])
-        except (ApiError, NotLeadingError):
+        except ApiError, NotLeadingError:
             raise
         except Exception as error:
             why = describe_failure(error)
@@ -302,7 +300,7 @@ def _is_balanced(node: Node | None) -> bool:
     return node_is_ready(node) and _NOT_BALANCED not in node.metadata.labels
 
 
-def _copy(obj: _T) -> _T:
+def _copy[T: (Node, Service)](obj: T) -> T:
     copy = type(obj)()
     copy.CopyFrom(obj)
     return copy

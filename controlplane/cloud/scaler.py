@@ -302,7 +302,7 @@ class GroupScaler:
         meta, history = pod.metadata, self._history.setdefault(pod.spec.nodeName, DrainHistory())
         try:
             await self._client.evict(meta.name, namespace=meta.namespace, uid=meta.uid)
-        except (FencedError, UnavailableError):
+        except FencedError, UnavailableError:
             raise
         except (ConflictError, NotFoundError) as error:
             log.debug("event=pod_changed pod=%s reason=%s", queue_key(pod), error)
@@ -322,7 +322,7 @@ class GroupScaler:
             return
         try:
             why = await self._why_needed(marked)
-        except (FencedError, UnavailableError):
+        except FencedError, UnavailableError:
             raise
         except ApiError as error:
             why = f"its pods and volumes cannot be checked: {error}"

@@ -189,7 +189,7 @@ class ConsoleServer:
             names = json.loads(await request.read())["names"]
             if not isinstance(names, list) or len(names) != wanted or not all(isinstance(name, str) for name in names):
                 raise TypeError
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             return web.Response(status=400, text=f'the body must be {{"names": [PROCESS{", PROCESS" * (wanted - 1)}]}}')
         try:
             return web.Response(text=await action(*names))

@@ -94,7 +94,7 @@ class SteadyWriter:
         try:
             async with asyncio.timeout(_DELETE_S):
                 await self._client.delete(LEASE.as_type, NAME, namespace=self._object.metadata.namespace)
-        except (ApiError, TimeoutError):
+        except ApiError, TimeoutError:
             # The Lease was never created, or there is no majority. In the latter case it stays, and the next console
             # reuses it.
             pass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -21,8 +21,6 @@ __all__ = ["WorkloadObjects", "may_find_adopter"]
 
 log = logging.getLogger("quarterdeck.workloads")
 
-MessageT = TypeVar("MessageT", bound=Message)
-
 
 def may_find_adopter(old: Pod | None, new: Pod | None) -> bool:
     """Whether a pod without a controller is new, was released, or has new labels, so that another object may adopt
@@ -32,7 +30,7 @@ def may_find_adopter(old: Pod | None, new: Pod | None) -> bool:
     return old is None or controller_of(old.metadata) is not None or old.metadata.labels != new.metadata.labels
 
 
-class WorkloadObjects(Generic[MessageT]):
+class WorkloadObjects[MessageT: Message]:
     """Typed access to the objects of one kind. It uses the cache that the garbage collector needs anyway, so it needs
     no additional watch.
 

@@ -39,7 +39,7 @@ async def symptom_of(endpoint: str) -> str:
     try:
         async with asyncio.timeout(_ANSWER_S):
             reader, writer = await asyncio.open_connection(*split_address(endpoint))
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return ""
     except ConnectionRefusedError:
         return "its machine answers, but the process does not run"

@@ -55,7 +55,7 @@ def _differences(role: MachineRole, clock: Clock) -> Iterator[Defect]:
             with closing(HTTPConnection(address, client + 1, timeout=_TIMEOUT_S)) as connection:
                 connection.request("GET", "/livez")
                 theirs_s = parsedate_to_datetime(connection.getresponse().headers.get("Date", "")).timestamp() + 0.5
-        except (OSError, HTTPException, ValueError):  # the check of the replicas' ports reports this
+        except OSError, HTTPException, ValueError:  # the check of the replicas' ports reports this
             continue
         answered_ms = clock.wall_ms()
         ahead_s = (asked_ms + answered_ms) / 2000 - theirs_s

@@ -45,7 +45,7 @@ def main(parent: int, words: list[str]) -> int:
             try:
                 with server.accept()[0] as client:
                     _answer(client, folder)
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 continue  # nobody has called, or the caller has left
     remove_if_temporary(folder)
     return 0

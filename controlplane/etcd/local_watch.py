@@ -96,7 +96,7 @@ async def _responses(
     request: rpc_pb2.WatchCreateRequest,
     header: Callable[[int], rpc_pb2.ResponseHeader],
     clock: Clock,
-) -> AsyncGenerator[rpc_pb2.WatchResponse, None]:
+) -> AsyncGenerator[rpc_pb2.WatchResponse]:
     woken = False
     while True:
         try:

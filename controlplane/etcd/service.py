@@ -11,7 +11,7 @@ import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
 from contextlib import aclosing
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.rand import Rand, SystemRand
@@ -80,10 +80,7 @@ def add_services(
     rpc_pb2_grpc.add_WatchServicer_to_server(WatchService(kv, store, guard, authorizer, clock, rand), server)
 
 
-ServicerT = TypeVar("ServicerT")
-
-
-def guard_calls(servicer: ServicerT, guard: LeaderGuard, *, local: Collection[str] = ()) -> ServicerT:
+def guard_calls[ServicerT](servicer: ServicerT, guard: LeaderGuard, *, local: Collection[str] = ()) -> ServicerT:
     """Wrap all calls of a servicer, and return it. The guard checks each call first, and ends streams when a required
     leader is lost. ``local`` names the calls that a learner serves, too."""
     for name, method in inspect.getmembers(servicer, inspect.ismethod):
@@ -106,7 +103,7 @@ def _unary(
 
 
 def _stream(
-    method: Callable[[Any, Context], AsyncGenerator[Any, None]], guard: LeaderGuard, local: bool
+    method: Callable[[Any, Context], AsyncGenerator[Any]], guard: LeaderGuard, local: bool
 ) -> Callable[[Any, Context], Any]:
     @wraps(method)
     async def call(request: Any, context: Context) -> AsyncIterator[Any]:

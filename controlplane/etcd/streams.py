@@ -10,12 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 from controlplane.etcd.calls import Context, LeaderGuard, no_leader, requires_leader
-
-ResultT = TypeVar("ResultT")
-ResponseT = TypeVar("ResponseT")
 
 
 async def serve(guard: LeaderGuard, context: Context, work: Coroutine[Any, Any, None]) -> None:
@@ -36,9 +33,9 @@ async def serve(guard: LeaderGuard, context: Context, work: Coroutine[Any, Any, 
         await asyncio.wait((lost,))
 
 
-async def served(
-    guard: LeaderGuard, context: Context, responses: AsyncGenerator[ResponseT, None]
-) -> AsyncGenerator[ResponseT, None]:
+async def served[ResponseT](
+    guard: LeaderGuard, context: Context, responses: AsyncGenerator[ResponseT]
+) -> AsyncGenerator[ResponseT]:
     """Yield a stream's responses until they end, or until a leader that its client requires is lost. The stream is
     ended only between two responses. So the stream does not end while the client reads nothing."""
     async with aclosing(responses):
@@ -55,14 +52,14 @@ async def served(
             await asyncio.wait((lost,))
 
 
-async def _next(responses: AsyncGenerator[ResponseT, None]) -> list[ResponseT]:
+async def _next[ResponseT](responses: AsyncGenerator[ResponseT]) -> list[ResponseT]:
     """Return the next response in a list, or an empty list at the end."""
     async for response in responses:
         return [response]
     return []
 
 
-async def _unless(lost: asyncio.Task[None], work: asyncio.Task[ResultT]) -> ResultT:
+async def _unless[ResultT](lost: asyncio.Task[None], work: asyncio.Task[ResultT]) -> ResultT:
     """Return the result of the work, unless the leader is lost first. The work has stopped when this returns or raises.
 
     Raises:

@@ -160,7 +160,7 @@ class MirroredKV:
         rest.start_revision = request.start_revision or self.revision + 1
         return aclosing(self._watch(rest))
 
-    async def _watch(self, rest: e.WatchCreateRequest) -> AsyncGenerator[e.WatchResponse, None]:
+    async def _watch(self, rest: e.WatchCreateRequest) -> AsyncGenerator[e.WatchResponse]:
         """Read from etcd until the mirror has the next revision, and again if the reader falls behind the mirror."""
         mirror = self._mirror
         await mirror.loaded.wait()

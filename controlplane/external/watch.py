@@ -35,7 +35,7 @@ async def follow(
     progress_every_s: float,
     progress_is_sound: Callable[[str], Awaitable[bool | None]],
     starts_early: bool = False,
-) -> AsyncGenerator[e.WatchResponse, None]:
+) -> AsyncGenerator[e.WatchResponse]:
     """Yield the responses of one watch. The revision in a header is the one up to which the watch is complete.
 
     Args:

@@ -204,7 +204,7 @@ def _documents(file: Path) -> list[Any]:
         data = _LOGS.sub(b"", data) if b"==== START" in data else data
         try:
             return [json.loads(data)]
-        except (ValueError, RecursionError):  # this parser is slower, but reads all other forms and explains errors
+        except ValueError, RecursionError:  # this parser is slower, but reads all other forms and explains errors
             return load_yaml_documents(data, bytes_max=_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error

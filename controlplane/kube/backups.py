@@ -91,7 +91,7 @@ class JsonRecord:
         """Return None if the text is empty or invalid."""
         try:
             return cls.from_json(json.loads(text)) if text else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
 

@@ -202,5 +202,5 @@ def _zone(name: str) -> tzinfo | None:
 
     try:
         return ZoneInfo(name)
-    except (ValueError, OSError, LookupError):  # no such file, a folder, or a path outside the data folder
+    except ValueError, OSError, LookupError:  # no such file, a folder, or a path outside the data folder
         return None

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Hashable, Iterable, Sized
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -14,7 +14,6 @@ from controlplane.kube.errors import FieldCause
 
 __all__ = ["FieldErrors", "once_per_value"]
 
-MessageT = TypeVar("MessageT", bound=Message)
 #: Limits of the values that one rule remembers.
 _VALUES_MAX: Final = 512
 _VALUE_BYTES_MAX: Final = 1_024
@@ -127,7 +126,7 @@ class FieldErrors:
         self.causes.append(FieldCause(path, message, reason))
 
 
-def once_per_value(
+def once_per_value[MessageT: Message](
     rule: Callable[[MessageT, str, FieldErrors], None],
 ) -> Callable[[MessageT, str, FieldErrors], None]:
     """Decorate a rule so that it skips values that have passed it before. Use it for parts that many objects share,

@@ -121,7 +121,7 @@ def ingress_pod(node: Node) -> Pod | None:
     first host address of the node's range, which no pod gets."""
     try:
         address = IPv4Network(node.spec.podCIDR)[1]
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
     if node.metadata.annotations.get(PROXY_ANNOTATION) != "true":
         return None

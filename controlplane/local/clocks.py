@@ -90,7 +90,7 @@ class Clocks:
         string."""
         try:
             words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-        except (FileNotFoundError, PermissionError, ProcessLookupError):
+        except FileNotFoundError, PermissionError, ProcessLookupError:
             return ""
         if not any(word.startswith(b"FAKETIME_TIMESTAMP_FILE=") for word in words):
             return ""

@@ -243,7 +243,7 @@ table ip {self._tag} {{
                 pid = int((bundle / "init.pid").read_text())
                 mounts = json.loads((bundle / "config.json").read_text())["mounts"]
                 runs = bundle.name in (_PROC / str(pid) / "cgroup").read_text()
-            except (OSError, ValueError, KeyError):
+            except OSError, ValueError, KeyError:
                 continue  # the container is being created, or has ended
             # Every container mounts its termination message file. An agent keeps this file in the pod's directory,
             # beside the log.

@@ -147,5 +147,5 @@ async def _answers(cluster: LocalCluster, host: str, port: int) -> bool:
                 return (await reader.readline()).split()[1:2] == [b"200"]
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False

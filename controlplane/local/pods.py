@@ -51,7 +51,7 @@ def _alive(node_dir: Path, boot: str = "") -> Iterator[tuple[str, str, int]]:
             record = json.loads(path.read_text())
             pid, pgid = int(record["pid"]), int(record["pgid"])
             start_ticks, boot_then, finished = record["start_ticks"], record["boot_id"], record["finished_at_ms"]
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             continue  # the record is being replaced, or is invalid
         if pid <= 1 or pgid <= 1 or finished or boot_then != boot:
             continue

@@ -144,7 +144,7 @@ class Processes:
             pid, start_ticks, boot = int(record["pid"]), record["start_ticks"], record["boot_id"]
         except FileNotFoundError:
             return None
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             return None  # the record was truncated by a crash of the machine, which also ended the process
         stat = stat_of(pid)
         runs = stat is not None and stat.alive and stat.start_ticks == start_ticks and boot == boot_id()

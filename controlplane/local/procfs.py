@@ -65,7 +65,7 @@ def catches(pid: int, signum: int) -> bool:
     """Whether a process has a handler for a signal."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     mask = next((line.split()[1] for line in status.splitlines() if line.startswith("SigCgt:")), "0")
     return bool(int(mask, 16) >> (signum - 1) & 1)
@@ -75,7 +75,7 @@ def stat_of(pid: int) -> ProcessStat | None:
     """Parse fields 3, 20 and 22 of /proc/PID/stat. Return None if there is no such process."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The command's name, field 2, is in parentheses and may itself contain spaces and parentheses.
     fields = stat.rpartition(")")[2].split()

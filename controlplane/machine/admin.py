@@ -34,7 +34,7 @@ def login_name() -> str:
     """Return the user who has typed the command, also through sudo."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         return str(os.getuid())
 
 

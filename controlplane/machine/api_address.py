@@ -64,7 +64,7 @@ def _address_in(answer: rpc_pb2.RangeResponse) -> str:
     try:
         stored = json.loads(answer.kvs[0].value) if answer.kvs else {}
         return str(stored["address"]) if stored.get("cluster_id") == answer.header.cluster_id else ""
-    except (ValueError, KeyError, AttributeError, RecursionError):
+    except ValueError, KeyError, AttributeError, RecursionError:
         log.warning("event=api_address_damaged key=%s", KEY.decode())
         return ""
 

@@ -111,7 +111,7 @@ class KubeletTokens:
             info.data.update({"kubeconfig": kubeconfig, **signatures})
             try:
                 await (self._client.update(info) if info.metadata.uid else self._client.create(info))
-            except (AlreadyExistsError, ConflictError):
+            except AlreadyExistsError, ConflictError:
                 if not attempts_left:
                     raise
             else:

@@ -48,7 +48,7 @@ async def _is_listening(address: str, turns: asyncio.Semaphore) -> bool:
     try:
         async with turns, asyncio.timeout(_CONNECT_S):
             _, writer = await asyncio.open_connection(*split_address(address))
-    except (OSError, UnicodeError, ConfigError):
+    except OSError, UnicodeError, ConfigError:
         return False
     writer.close()
     return True

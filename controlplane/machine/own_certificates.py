@@ -7,7 +7,7 @@ import socket
 from collections.abc import Awaitable, Mapping
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.base import identity
 from controlplane.base.duplicates import check_not_duplicate, mark_duplicate
@@ -43,7 +43,6 @@ __all__ = [
     "renew_remotely",
 ]
 
-T = TypeVar("T")
 
 TOKEN_ADVICE: Final = return_advice(replica=False)
 #: A start waits this long for a machine that may be off.
@@ -95,12 +94,12 @@ async def renew_expired(folder: Path, machine: MachineSettings) -> None:
     raise JoinError(f"this machine's certificate has expired, or its clock is wrong: {reasons}")
 
 
-async def if_answered(question: Awaitable[T]) -> T | None:
+async def if_answered[T](question: Awaitable[T]) -> T | None:
     """Return the answer of another machine, or None if it is off, slow, or of an earlier release."""
     try:
         async with asyncio.timeout(_ANSWER_S):
             return await question
-    except (JoinError, TimeoutError):
+    except JoinError, TimeoutError:
         return None
 
 

@@ -86,7 +86,7 @@ async def _answer(address: str, path: str) -> str:
             session.get(f"http://{address}/{path}") as answer,
         ):
             return await answer.text() if answer.status == 200 else ""
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return ""
 
 

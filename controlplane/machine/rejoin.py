@@ -169,7 +169,7 @@ async def _is_refused(folder: Path, machine: MachineSettings, met: TrustedMachin
     try:
         async with MembersClient(answer["endpoints"], credentials=Reloader(pki.admin)) as client:
             members = map(JoinedReplica.of, await client.members())
-    except (StatusError, ConfigError):
+    except StatusError, ConfigError:
         return False
     return not any(one.name == machine.name or (not machine.started and one.peer == machine.peer) for one in members)
 

@@ -55,7 +55,7 @@ async def returning_bindings(snapshot: Path, api: ApiClient | None) -> list[str]
         try:
             async with asyncio.timeout(_LIST_S):
                 present = await list_bindings(api)
-        except (StatusError, TimeoutError):
+        except StatusError, TimeoutError:
             lines.append("the present role bindings cannot be read, so some of the following may exist already")
     return lines + [f"brings back the {one}" for one in sorted(_grants(saved.objects.values()) - _grants(present))]
 

@@ -494,7 +494,7 @@ class MachineProcesses:
                         if answer.status == 200:
                             self._lived.add(REPLICA)
                             return
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     pass  # it does not listen yet
                 await self._clock.sleep(_READY_POLL_S)
 

@@ -188,7 +188,7 @@ class MachineSettings:
             periods = [
                 float(one.partition("=")[2]) for one in said.shutdown_grace_by_priority.split(",") if one.strip()
             ]
-        except (argparse.ArgumentError, ValueError):  # the agent reports the invalid flag, and runs no pods
+        except argparse.ArgumentError, ValueError:  # the agent reports the invalid flag, and runs no pods
             return _AGENT_END_S
         wanted_s = grace_s + sum(periods or [grace_s]) + _AGENT_END_S
         return min(_STOP_S_MAX, wanted_s)  # in this order, min() returns the limit if wanted_s is NaN

@@ -195,7 +195,7 @@ class StoredToken:
                 int(raw.get("ttl_s", 0)),
                 None if raw.get("used_by") is None else str(raw["used_by"]),
             )
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             return None
 
 

@@ -261,7 +261,7 @@ def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *,
     try:
         _check_owner(folder, units)
         before = path.read_text()
-    except (ConfigError, FileNotFoundError):
+    except ConfigError, FileNotFoundError:
         return
     if before != _text(folder, machine):
         _write(folder, machine, path)
@@ -352,7 +352,7 @@ def _is_ready(address: str) -> bool:
         with closing(HTTPConnection(*split_address(address), timeout=_ASK_S)) as connection:
             connection.request("GET", "/readyz")
             return connection.getresponse().status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 
@@ -367,7 +367,7 @@ def _said(*command: str) -> str:
     """Return the output of a command, or an empty string if the command cannot run."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_ASK_S)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.strip()
 

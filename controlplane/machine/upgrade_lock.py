@@ -91,5 +91,5 @@ def _machine_in(value: bytes) -> str:
     """Return the machine's name from the value of the key. Any user of the etcd API can write an invalid value."""
     try:
         return str(json.loads(value)["machine"])
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return "somebody unknown"

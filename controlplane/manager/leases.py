@@ -118,9 +118,9 @@ class _Lease:
                 if self._clock.monotonic() >= due_s - self._read_s / 2:  # timers are not exact
                     await self._renew(lease)
                     due_s = self._clock.monotonic() + until_tick_s(self._clock, self._renew_s)
-            except (ConflictError, AlreadyExistsError):
+            except ConflictError, AlreadyExistsError:
                 continue  # another program has written the Lease: read it again
-            except (FencedError, NotLeadingError):
+            except FencedError, NotLeadingError:
                 await asyncio.Event().wait()  # another manager is appointed, which ends all work here
             except ApiError as error:
                 log.info("event=lease_not_renewed lease=%s reason=%s", self._name, error)
@@ -149,7 +149,7 @@ class _Lease:
     def _ended_long_ago(self, spec: dict[str, Any], duration_s: float) -> bool:
         try:
             renewed_s = time_s(str(spec["renewTime"]))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return False
         return self._clock.wall_ms() / 1000 - renewed_s > duration_s + _CLOCKS_DIFFER_S
 

@@ -88,5 +88,5 @@ class ServingReport:
         try:
             raw, defaults = json.loads(data), asdict(cls()).items()
             return cls(**{name: type(default)(raw.get(name, default)) for name, default in defaults})
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             return None

@@ -97,7 +97,7 @@ def _next_chunks(chunks: Iterator[bytes]) -> list[bytes]:
     return batch
 
 
-def _resolve(future: asyncio.Future[T], result: T | StatusError) -> None:
+def _resolve[T](future: asyncio.Future[T], result: T | StatusError) -> None:
     """Pass a result or an error to a caller, unless it has stopped waiting."""
     if future.done():
         return

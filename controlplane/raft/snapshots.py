@@ -386,7 +386,7 @@ class SnapshotReceiver:
         """
         try:
             info = _verify(self._disk, self._name, self.ref)
-        except (CorruptStateError, ConfigError):
+        except CorruptStateError, ConfigError:
             self.abort()
             raise
         failpoints.hit("snapshot.receive.verify.after")

@@ -39,7 +39,7 @@ class MoveRecord:
             numbers = (max(0, int(values.get(name, 0))) for name in ("moves", "since_s", "failures", "failed_s"))
             moves, since_s, failures, failed_s = numbers
             return cls(moves, since_s, failures, failed_s, str(values.get("reason", "")))
-        except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+        except ValueError, TypeError, AttributeError, OverflowError, RecursionError:
             return cls()
 
     def encode(self) -> str:

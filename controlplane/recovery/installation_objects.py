@@ -38,7 +38,7 @@ class InstallationObjects:
             value = self.keys[key].value
             plain = self._encryption.open(key, value).value if value.startswith(storage.ENCRYPTED) else value
             return storage.decode(kind, storage.read(kind, KeyValue(key=key, value=plain)), 0)
-        except (ClosedError, ApiError):
+        except ClosedError, ApiError:
             return None
 
     def put(self, key: bytes, obj: Any) -> None:

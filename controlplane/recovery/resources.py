@@ -178,7 +178,7 @@ def _kind_at(key: str, value: bytes) -> Kind | None:
     try:
         said = json.loads(value)
         api_version, name = said["apiVersion"], said["kind"]
-    except (ValueError, RecursionError, KeyError, TypeError):
+    except ValueError, RecursionError, KeyError, TypeError:
         return None
     if not isinstance(name, str) or not name.isalnum() or not str(api_version).startswith(f"{place}/"):
         return None

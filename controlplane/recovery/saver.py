@@ -177,11 +177,11 @@ class Worker:
             job()
 
 
-def _succeed(done: asyncio.Future[T], result: T) -> None:
+def _succeed[T](done: asyncio.Future[T], result: T) -> None:
     if not done.done():
         done.set_result(result)
 
 
-def _fail(done: asyncio.Future[T], error: Exception) -> None:
+def _fail[T](done: asyncio.Future[T], error: Exception) -> None:
     if not done.done():
         done.set_exception(error)

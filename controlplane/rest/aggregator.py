@@ -258,7 +258,7 @@ def _status_message(body: bytearray) -> str:
     """The beginning of the message of a Status, or an empty string if the body is something else."""
     try:
         return str(json.loads(body)["message"])[:300]
-    except (KeyError, RecursionError, TypeError, ValueError):
+    except KeyError, RecursionError, TypeError, ValueError:
         return ""
 
 

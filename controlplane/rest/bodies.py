@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 from google.protobuf.message import Message
@@ -33,8 +33,6 @@ _FORMATS: Final = (JSON, YAML, PROTOBUF)
 #: The object name in the request body, for error messages.
 NAMED: Final = web.RequestKey("name", str)
 _READ_S: Final = 60.0
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 async def read(request: web.Request) -> bytes:
@@ -132,7 +130,9 @@ def check_namespace(meta: Any, target: RequestTarget) -> None:
     meta.namespace = target.namespace
 
 
-def as_message(request: web.Request, said: Any, message: type[MessageT], *api_versions: str) -> MessageT:
+def as_message[MessageT: Message](
+    request: web.Request, said: Any, message: type[MessageT], *api_versions: str
+) -> MessageT:
     """Convert the :func:`value` of a body to the message of a kind that is not stored, such as Eviction.
 
     Raises:

@@ -353,7 +353,7 @@ def _size(text: bytes) -> api_pb2.TerminalSize | None:
     try:
         sent = json.loads(text)
         return api_pb2.TerminalSize(width=sent["Width"], height=sent["Height"])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
 
 

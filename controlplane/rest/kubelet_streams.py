@@ -88,7 +88,7 @@ class SpdyConnection:
 
 async def run_command(
     connection: SpdyConnection, start: ExecStart, inputs: AsyncIterator[ExecInput]
-) -> AsyncGenerator[ExecOutput, None]:
+) -> AsyncGenerator[ExecOutput]:
     """Pass the inputs to a command, and yield its output and its exit code. Raises ApiError."""
     types = {_ERROR: "error", _STDOUT: "stdout"}
     types |= {_STDIN: "stdin"} if start.stdin else {}
@@ -131,7 +131,7 @@ def _exit_of(result: bytes) -> ExecOutput:
 
 async def run_forward(
     connection: SpdyConnection, port: int, inputs: AsyncIterator[ForwardInput]
-) -> AsyncGenerator[ForwardOutput, None]:
+) -> AsyncGenerator[ForwardOutput]:
     """Carry one connection to a port of a pod, until the pod closes it. Raises ApiError."""
     common = {"port": str(port), "requestid": "0"}
     await connection.open({_ERROR: {"streamtype": "error", **common}, _DATA: {"streamtype": "data", **common}})

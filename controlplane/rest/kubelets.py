@@ -88,13 +88,13 @@ class Kubelets:
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
             raise unavailable(f"the kubelet of node {name} has no complete statistics") from error
 
-    def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call ``Logs``, ``Exec`` or ``Forward``."""
         calls: Mapping[str, Any] = {"Logs": self._logs, "Exec": self._exec, "Forward": self._forward}
-        answers: AsyncGenerator[Any, None] = calls[method](node, request)
+        answers: AsyncGenerator[Any] = calls[method](node, request)
         return answers
 
-    async def _logs(self, node: Node, request: api_pb2.LogsRequest) -> AsyncGenerator[api_pb2.LogChunk, None]:
+    async def _logs(self, node: Node, request: api_pb2.LogsRequest) -> AsyncGenerator[api_pb2.LogChunk]:
         query: list[tuple[str, object]] = [
             (flag, "true") for flag in ("follow", "previous", "timestamps") if getattr(request, flag)
         ]
@@ -108,7 +108,7 @@ class Kubelets:
             async for data in log.content.iter_any():
                 yield api_pb2.LogChunk(data=data)
 
-    async def _exec(self, node: Node, inputs: AsyncIterator[Any]) -> AsyncGenerator[api_pb2.ExecOutput, None]:
+    async def _exec(self, node: Node, inputs: AsyncIterator[Any]) -> AsyncGenerator[api_pb2.ExecOutput]:
         start = (await anext(inputs)).start
         flags = {"input": start.stdin, "output": True, "error": not start.tty, "tty": start.tty}
         query = [*(("command", word) for word in start.command), *((name, "1") for name, on in flags.items() if on)]
@@ -120,7 +120,7 @@ class Kubelets:
             async for output in outputs:
                 yield output
 
-    async def _forward(self, node: Node, inputs: AsyncIterator[Any]) -> AsyncGenerator[api_pb2.ForwardOutput, None]:
+    async def _forward(self, node: Node, inputs: AsyncIterator[Any]) -> AsyncGenerator[api_pb2.ForwardOutput]:
         start = (await anext(inputs)).start
         if not 0 < start.port < 65_536:
             raise bad_request(f"port {start.port}: must be between 1 and 65535")

@@ -170,7 +170,7 @@ class ObjectApi:
             if stream is None:
                 return await self._service.answer(name, message, traced)
             return await self._service.stream(name, message, traced, stream)
-        except (ApiError, ConnectionError):  # the latter means that the client has disconnected
+        except ApiError, ConnectionError:  # the latter means that the client has disconnected
             raise
         except Exception as error:
             raise _api_error(error, traced) from error

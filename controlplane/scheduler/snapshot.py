@@ -142,7 +142,7 @@ class LabelIndex:
         _flip(self.values, value, node)
 
 
-def _flip(sets: dict[K, int], key: K, node: int) -> None:
+def _flip[K: Hashable](sets: dict[K, int], key: K, node: int) -> None:
     """Add the node to the set under ``key``, or remove it if it is in the set. Empty sets are deleted."""
     nodes = sets.get(key, 0) ^ node
     if nodes:
@@ -334,7 +334,7 @@ class Snapshot:
             self.loads.setdefault(shape, Loads()).flip(self.load[row], node)
 
 
-def _tally(counts: dict[K, Planes], key: K, node: int, sign: int) -> None:
+def _tally[K: Hashable](counts: dict[K, Planes], key: K, node: int, sign: int) -> None:
     numbers = add(counts.get(key, ()), node) if sign > 0 else take_one(counts[key], node)
     if numbers:
         counts[key] = numbers

@@ -222,7 +222,7 @@ class PodClaims:
             await self._client.patch(row, meta.name, patch, namespace=meta.namespace)
         except FencedError:
             raise
-        except (ConflictError, NotFoundError):
+        except ConflictError, NotFoundError:
             return False  # it was changed for another pod or deleted; the next attempt uses the new state
         except ApiError as error:
             log.info("volume or claim not written name=%s namespace=%s reason=%s", meta.name, meta.namespace, error)

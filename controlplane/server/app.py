@@ -522,7 +522,7 @@ class App:
             try:
                 async with asyncio.timeout(2 * _TAKING_PART_MS / 1000):  # a hung disk also stops the barrier's timer
                     await self.group.read_barrier(timeout_ms=_TAKING_PART_MS)
-            except (StatusError, TimeoutError):
+            except StatusError, TimeoutError:
                 if self.group.status().leader:
                     continue
             return

@@ -316,7 +316,7 @@ class Appointer:
         call = self._group.call(name, CHANNEL, request.SerializeToString(), timeout_ms=_ANSWER_MS_MAX)
         try:
             answer = await within(self._clock, limit_s, call)
-        except (StatusError, TimeoutError):
+        except StatusError, TimeoutError:
             return None
         now_s = self._clock.monotonic()
         self._patience.answered(min(now_s - began_s, limit_s) - wait_s, now_s)

@@ -76,7 +76,7 @@ class _Record:
             said = json.loads(value)
             keys, resources, lost = (tuple(map(str, said[name])) for name in ("keys", "resources", "lost"))
             return cls(keys, resources, lost)
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             log.warning("event=encryption_record_damaged key=%s", _RECORD_KEY.decode())
             return cls()
 

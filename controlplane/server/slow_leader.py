@@ -142,7 +142,11 @@ class SlowLeader:
         successors: dict[int, float] = {}
         for voter, last in (await self._ask_voters()).items():
             # A voter whose totals have fallen has restarted.
-            if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last[:-1], first[voter], strict=False)):
+            if (
+                voter in first
+                and last.now_s > first[voter].now_s
+                and all(map(operator.ge, last[:-1], first[voter], strict=False))
+            ):
                 other = _Slowness.between(first[voter], last)
                 if other.is_much_faster_than(own):
                     successors[voter] = other.worst

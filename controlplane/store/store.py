@@ -23,7 +23,7 @@ This class satisfies ``controlplane.raft.types.StateMachine`` without importing 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -573,7 +573,6 @@ def _rejection(error: StatusError) -> bytes:
 
 
 AlarmListener = Callable[[], None]
-_T = TypeVar("_T", int, tuple[int, e.AlarmType.ValueType])
 #: Commands that etcd refuses while a CORRUPT alarm is raised. A lease that expires meanwhile is revoked after the alarm
 #: is cleared.
 _TOUCHES: Final = frozenset(("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_expire"))
@@ -674,7 +673,7 @@ class Alarms:
         return True
 
 
-def _in_order(items: Iterable[_T]) -> tuple[_T, ...]:
+def _in_order[T: (int, tuple[int, e.AlarmType.ValueType])](items: Iterable[T]) -> tuple[T, ...]:
     return tuple(sorted(dict.fromkeys(items)))
 
 

@@ -552,7 +552,7 @@ class _Pace:
 
 def _read_txn(
     keyspace: Keyspace, request: e.TxnRequest, now: int, response: e.TxnResponse, pace: _Pace
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     response.header.SetInParent()
     response.succeeded = True
     for compare in request.compare:

@@ -125,7 +125,7 @@ def plain_put(command: bytes) -> tuple[bytes, bytes] | None:
         if not key or command[at] != 0x12:
             return None
         at, size = read_varint(command, at + 1, LENGTH_BITS)
-    except (IndexError, OverflowError):
+    except IndexError, OverflowError:
         return None
     return (key, command[at:]) if at + size == end else None
 

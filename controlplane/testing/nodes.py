@@ -232,7 +232,7 @@ class SimulatedAgentCalls:
         """Call a method of the agent and return its answer."""
         return await getattr(self._server(node), method)(request, _Call())
 
-    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call a method of the agent and yield its answers."""
         call = _Call()
         serving = asyncio.ensure_future(getattr(self._server(node), method)(request, call))

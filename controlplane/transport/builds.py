@@ -34,5 +34,5 @@ async def ask_build(address: str, tls: ssl.SSLContext | None = None, timeout_s: 
             return str((await answer.json())["gitVersion"]).removeprefix("v")
     except TimeoutError:  # some of these are also ClientErrors
         raise
-    except (aiohttp.ClientError, ValueError, LookupError, TypeError):
+    except aiohttp.ClientError, ValueError, LookupError, TypeError:
         return ""

@@ -28,7 +28,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import grpc
 from prometheus_client import Counter, Gauge
@@ -119,9 +119,6 @@ class ServerContext(ssl.SSLContext):
     on_change: list[Callable[[], None]]
 
 
-_C = TypeVar("_C", bound=ssl.SSLContext)
-
-
 def server_context(files: TlsFiles, *, protocols: Sequence[str] = (GRPC_PROTOCOL,)) -> ssl.SSLContext:
     """Create a context for a port that requires client certificates. ``protocols`` are the protocols to offer in ALPN.
 
@@ -141,7 +138,7 @@ def client_context(files: TlsFiles, *, protocols: Sequence[str] = ()) -> ssl.SSL
     return _context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files, protocols)
 
 
-def _context(context: _C, files: TlsFiles, protocols: Sequence[str]) -> _C:
+def _context[C: ssl.SSLContext](context: C, files: TlsFiles, protocols: Sequence[str]) -> C:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION

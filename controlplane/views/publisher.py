@@ -119,7 +119,7 @@ class ViewPublisher:
             for subscription in self._subscriptions:
                 subscription.queue(b"")
 
-    async def follow(self, request: ViewRequest) -> AsyncGenerator[bytes, None]:
+    async def follow(self, request: ViewRequest) -> AsyncGenerator[bytes]:
         """Yield the encoded ViewUpdates of a node. Resources that this release does not know are left out.
 
         Raises:

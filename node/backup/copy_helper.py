@@ -303,7 +303,7 @@ class Copier:
                     return False
                 rows = map(json.loads, file)
                 self._saved = {path: _Saved(tuple(version), size, mtime_ns) for path, version, size, mtime_ns in rows}
-        except (FileNotFoundError, ValueError, TypeError):  # without the index, all files are read
+        except FileNotFoundError, ValueError, TypeError:  # without the index, all files are read
             return False
         return bool(is_built)
 

@@ -33,7 +33,7 @@ def _walk(top: str) -> Iterator[tuple[str, os.stat_result]]:
     while waiting:
         try:
             entries = os.scandir(waiting.pop())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         with entries:
             for entry in entries:

@@ -67,7 +67,7 @@ def _argv(text: str) -> tuple[str, ...]:
     """Parse a JSON array of strings. Any other text is the name of a program."""
     try:
         words = json.loads(text) if text.startswith("[") else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         words = None
     return tuple(words) if words and all(isinstance(word, str) for word in words) else (text,)
 

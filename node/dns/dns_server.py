@@ -247,7 +247,7 @@ class DnsServer:
                 writer.write(struct.pack("!H", len(answer)) + answer)
                 async with asyncio.timeout(_IDLE_S):
                     await writer.drain()
-        except (asyncio.IncompleteReadError, OSError, TimeoutError):
+        except asyncio.IncompleteReadError, OSError, TimeoutError:
             pass  # the client has closed the connection, or was idle for too long
         finally:
             self._connections -= 1

@@ -29,7 +29,7 @@ from compression.zstd import ZstdError, ZstdFile
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Protocol, TypeVar, cast
+from typing import Any, BinaryIO, Final, Protocol, cast
 
 from controlplane.base.errors import QuarterdeckError
 from node.images.names import InvalidNameError, full_name, name_of_file, without_tag
@@ -92,8 +92,6 @@ BROKEN: Final = (
     OverflowError,
     RecursionError,
 )
-
-T = TypeVar("T")
 
 
 class ArchiveError(QuarterdeckError):
@@ -321,7 +319,7 @@ class Archive:
             whole = [image for image in self._indexed() if not image.fault] if self._files.has("index.json") else []
             for image in whole:
                 found.setdefault(image.digest, set()).update(name for name in image.names if "@" in name)
-        except (ArchiveError, OSError):  # the images are still available by their tags
+        except ArchiveError, OSError:  # the images are still available by their tags
             return {}
         return found
 
@@ -469,7 +467,7 @@ def decompressed(file: BinaryIO) -> BinaryIO:
     return file
 
 
-def get(value: Any, key: str, kind: type[T]) -> T:
+def get[T](value: Any, key: str, kind: type[T]) -> T:
     """Return a value of a JSON object. If it is missing or has another type, return the empty value of ``kind``."""
     found = value.get(key) if isinstance(value, dict) else None
     return found if isinstance(found, kind) else kind()

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.accounts import ImageAccount, parse_accounts, parse_groups, parse_id
@@ -25,7 +25,6 @@ from node.runtime.signals import stop_signal_name
 
 __all__ = ["ImageUser", "declared_volumes", "of_image", "switched_user"]
 
-T = TypeVar("T")
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _FILE_BYTES_MAX: Final = 1 << 20
@@ -91,7 +90,7 @@ def declared_volumes(config: ContainerConfig, image: Image) -> list[str]:
     for path in _setting(image.settings, "Volumes", dict):
         try:
             place = resolve_inside(str(image.root), path)
-        except (OSError, ValueError):  # a loop of links, or a NUL character
+        except OSError, ValueError:  # a loop of links, or a NUL character
             continue
         if os.path.isdir(place) and (inside := place.removeprefix(str(image.root))):
             found.add(inside)
@@ -160,7 +159,7 @@ def _located(config: ContainerConfig, image: Image, path: str) -> tuple[Path, st
     return mount.source, f"{mount.inside}/{Path(path).relative_to(mount.path)}"
 
 
-def _setting(settings: Mapping[str, Any], key: str, kind: type[T]) -> T:
+def _setting[T](settings: Mapping[str, Any], key: str, kind: type[T]) -> T:
     """Return a setting of an image as containerd reads it. An earlier release may have stored its key in any case.
 
     Raises:
@@ -234,5 +233,5 @@ def _read(root: Path, path: str, bytes_max: int) -> str:
             return ""
         with open(os.open(place, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW), errors="replace") as file:
             return file.read(bytes_max)
-    except (OSError, ValueError):  # a NUL character in the path causes a ValueError
+    except OSError, ValueError:  # a NUL character in the path causes a ValueError
         return ""

@@ -39,7 +39,7 @@ def credentials_for_repository(repository: str, secrets: Sequence[bytes]) -> lis
     for secret in secrets:
         try:
             value = json.loads(secret)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue  # invalid configuration; the error of the pull reports that credentials are missing
         entries = value.get("auths", value) if isinstance(value, dict) else None
         for address, entry in (entries if isinstance(entries, dict) else {}).items():
@@ -81,7 +81,7 @@ def auth_of(entry: Mapping[str, Any]) -> cri.AuthConfig | None:
     if isinstance(encoded := entry.get("auth"), str) and encoded:  # it overrides the other two, as for the kubelet
         try:
             username, _, password = base64.b64decode(f"{encoded}==").decode().partition(":")  # padding is optional
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             if not username:
                 return None
     token = entry.get("identitytoken", "")

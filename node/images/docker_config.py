@@ -93,7 +93,7 @@ def ask_helper(config: Any, host: str) -> cri.AuthConfig | None:
         raise CredentialHelperError(f"{program} has failed: {printable(said[:_REASON_MAX])}")
     try:
         answer = json.loads(done.stdout)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise CredentialHelperError(f"{program}: its answer is not JSON") from None
     user, secret = get(answer, "Username", str), get(answer, "Secret", str)
     if not secret:

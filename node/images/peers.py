@@ -51,7 +51,7 @@ def split_proof(asked: str) -> tuple[str, str]:
 class Peers(Protocol):
     """Finds images on other nodes."""
 
-    def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage, None]:
+    def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage]:
         """Yield the image from each node that gives it for one of ``marks``. ``name`` is the full name.
 
         Each result can be used until the caller requests the next one.
@@ -116,7 +116,7 @@ class PeerImage:
         """See ``ImageSource.blob``."""
         request = ImageRequest(name=self._name, digest=digest, offset=offset)
 
-        async def parts() -> AsyncGenerator[bytes, None]:
+        async def parts() -> AsyncGenerator[bytes]:
             try:
                 async for chunk in self._stub.Image(request, timeout=_BLOB_S):
                     yield chunk.data
@@ -154,7 +154,7 @@ class PeersOfCluster:
         self._credentials = credentials
         self._rand = rand
 
-    async def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage, None]:
+    async def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage]:
         """See :class:`Peers`."""
         try:
             async with asyncio.timeout(_NODES_S):

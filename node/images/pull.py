@@ -324,9 +324,7 @@ class Puller:
 
     # -- manifests -----------------------------------------------------------------------------------------------
 
-    async def _manifests(
-        self, source: ImageSource, reference: str, others: list[str]
-    ) -> AsyncGenerator[_Manifest, None]:
+    async def _manifests(self, source: ImageSource, reference: str, others: list[str]) -> AsyncGenerator[_Manifest]:
         """Yield the manifests that may be for this machine, best first. Add the platforms of the rest to ``others``."""
         descriptor: dict[str, Any] = {}
         #: A stack of references, each with the indexes above it, and whether its entry lacks a platform.

@@ -25,7 +25,7 @@ import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from yarl import URL
 
@@ -50,7 +50,6 @@ _TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 _GROUP: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\}|\$)")
 
 _Rewrites = tuple[tuple[re.Pattern[str], str], ...]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +204,7 @@ def load(file: Path | None) -> Registries:
     return Registries(_by_host(top.section("mirrors"), _mirror), _by_host(top.section("configs"), _config))
 
 
-def _by_host(section: Section, read: Callable[[Section], T]) -> dict[str, T]:
+def _by_host[T](section: Section, read: Callable[[Section], T]) -> dict[str, T]:
     """Read the entries of a section. People also write hosts as URLs; such an entry must not be without effect."""
     found: dict[str, T] = {}
     for name, entry in section.entries().items():
@@ -226,7 +225,7 @@ def _mirror(entry: Section) -> _Mirror:
     rewrite = entry.section("rewrite")
     try:
         rewrites = tuple((re.compile(pattern), rewrite.text(pattern)) for pattern in rewrite)
-    except (re.error, OverflowError, RecursionError):
+    except re.error, OverflowError, RecursionError:
         raise rewrite.invalid("its keys must be regular expressions") from None
     return _Mirror(tuple(urls), entry.flag("fallback", True), rewrites)
 

@@ -332,7 +332,7 @@ def _retry_after_s(response: aiohttp.ClientResponse, clock: Clock) -> float:
     asked = response.headers.get("Retry-After", "")
     try:
         return float(asked) if asked.isdecimal() else parsedate_to_datetime(asked).timestamp() - clock.wall_ms() / 1000
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 
@@ -365,7 +365,7 @@ async def _refusal(response: aiohttp.ClientResponse) -> str:
 def _parsed(data: bytes) -> Any:
     try:
         return json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -33,10 +33,9 @@ _RETRY_S: Final = 60.0
 #: The time until a registry is asked again whether the images of an earlier release are public.
 _CLASSIFY_S: Final = 600.0
 _CHUNK_BYTES: Final = 256 << 10
-ImageT = TypeVar("ImageT")
 
 
-class RegistryImages(Generic[ImageT]):
+class RegistryImages[ImageT]:
     """The images that one agent has pulled.
 
     Args:
@@ -192,7 +191,7 @@ class RegistryImages(Generic[ImageT]):
         await self._attempts.run(uid, name, pull, config.tell)
         return found[0]
 
-    async def read(self, asked: str, digest: str, offset: int, node: str) -> AsyncGenerator[bytes, None]:
+    async def read(self, asked: str, digest: str, offset: int, node: str) -> AsyncGenerator[bytes]:
         """Read a blob for another node. ``asked`` is the full name of the image, with the node's proof.
 
         If ``digest`` is empty, read the manifest or index that the name refers to.

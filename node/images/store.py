@@ -314,7 +314,7 @@ class ImageStore:
         config = ContainerConfig("", 0, name, (), {}, container=Container(imagePullPolicy="Always"))
         return await self.ensure(name, "", config)
 
-    def read(self, name: str, digest: str, offset: int, node: str) -> AsyncGenerator[bytes, None]:
+    def read(self, name: str, digest: str, offset: int, node: str) -> AsyncGenerator[bytes]:
         """Read a blob of a pulled image for another node. See ``RegistryImages.read``. Raises LookupError."""
         if self._registry is None:
             raise LookupError(f"{name} is not stored on this node")

@@ -367,5 +367,5 @@ def _mode(place: str) -> int:
     """Return the mode of a file or directory. 0 if it does not exist."""
     try:
         return os.lstat(place).st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return 0

@@ -109,7 +109,7 @@ class IngressCertificates:
         except ApiError as error:
             log.warning("event=secret-not-read secret=%s/%s reason=%s", secret.namespace, secret.name, error)
             return False
-        except (KeyError, TypeError, ValueError, OSError):
+        except KeyError, TypeError, ValueError, OSError:
             why = "needs a certificate in tls.crt and its unencrypted key in tls.key, both as PEM"
         else:
             return True

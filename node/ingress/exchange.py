@@ -166,7 +166,7 @@ class Exchange:
                     return
             if is_chunked:
                 await _try_send(connection, b"0\r\n\r\n")
-        except (web.RequestPayloadError, HttpProcessingError, OSError):  # the client's body is invalid or incomplete
+        except web.RequestPayloadError, HttpProcessingError, OSError:  # the client's body is invalid or incomplete
             self._reset_client()
         finally:
             timer.cancel()

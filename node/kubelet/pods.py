@@ -115,7 +115,7 @@ class NodePods:
             pod = Pod()
             try:
                 pod.ParseFromString(self._layout.pod_manifest(uid).read_bytes())
-            except (FileNotFoundError, DecodeError):
+            except FileNotFoundError, DecodeError:
                 pod.Clear()
             if facts is None or pod.metadata.uid != uid:
                 await self._set_aside(uid)

@@ -139,7 +139,7 @@ class TcpFrontend:
         for _ in range(_ACCEPTS_PER_TURN):
             try:
                 connection, peer = listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:
                 # There may be no free file descriptor. Leave the other connections in the kernel's queue for a short
@@ -242,8 +242,8 @@ class RelaySide(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._ended = False
         self._holds = 0
-        #: The data that has arrived before :meth:`glue`, and None afterwards. Before Python 3.11.4, as on Debian 12,
-        #: asyncio ignores a pause that begins in ``connection_made``.
+        #: The data that has arrived before :meth:`glue`, and None afterwards. uvloop ignores a pause that begins
+        #: in ``connection_made``.
         self._early: bytes | None = b""
 
     def glue(self, other: RelaySide) -> None:

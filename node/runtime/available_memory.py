@@ -37,7 +37,7 @@ def _of(group: Path, machine_bytes: int) -> Iterator[Observation]:
                 return
             usage = int((group / usage_file).read_text())
             stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue  # the group has the other version, or the limit "max"
         cache = sum(int(stat.get(f"{prefix}{name}", 0)) for name in ("active_file", "inactive_file"))
         yield Observation(max(0, limit - usage + cache), limit)

@@ -134,7 +134,7 @@ def _kill(pid: int) -> None:
     for kill in (os.kill, os.killpg):
         try:
             kill(pid, _signal.SIGKILL)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             continue  # the leader had no group yet, or the rest belongs to another user
 
 

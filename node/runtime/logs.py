@@ -193,7 +193,7 @@ def tail(files: list[Path], lines: int) -> Reading:
     return plan
 
 
-async def head(chunks: AsyncIterator[bytes], lines: int) -> AsyncGenerator[bytes, None]:
+async def head(chunks: AsyncIterator[bytes], lines: int) -> AsyncGenerator[bytes]:
     """Yield the chunks up to the end of the first ``lines`` lines."""
     while lines > 0 and (chunk := await anext(chunks, None)) is not None:
         if chunk.count(b"\n") >= lines:
@@ -210,7 +210,7 @@ async def read(
     tail_lines: int | None = None,
     since_ms: int | None = None,
     timestamps: bool = False,
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the output in a log, and then new output, until ``ended()`` is true and everything was read.
 
     Args:
@@ -227,7 +227,7 @@ async def read(
 
 async def follow(
     path: Path, offset: int, *, ended: Callable[[], bool], clock: Clock, poll_s: float = FOLLOW_POLL_S
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Like :func:`read`, but start at an offset in the current file, and poll every ``poll_s`` seconds."""
     async for chunk in _Reader(path, offset, is_offset=True).chunks(ended, clock, poll_s):
         yield chunk
@@ -280,7 +280,7 @@ class _Reader:
         #: The end of the log when the last chunk was read. 0 before the first one.
         self._known_end = 0
 
-    async def chunks(self, ended: Callable[[], bool], clock: Clock, poll_s: float) -> AsyncGenerator[bytes, None]:
+    async def chunks(self, ended: Callable[[], bool], clock: Clock, poll_s: float) -> AsyncGenerator[bytes]:
         """Raises StatusError if output is gone that the reader would have got next."""
         while True:
             is_last_round = ended()  # ask first, so that the output before the end is still read

@@ -13,13 +13,11 @@ import contextlib
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from node.runtime.base import ContainerRuntimeError
 
 __all__ = ["check_limit", "families", "used_bytes", "used_shares"]
 
-K = TypeVar("K")
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -57,7 +55,7 @@ async def check_limit(pid: int, bytes_max: int) -> None:
         raise ContainerRuntimeError("ResizeError", why)
 
 
-def families(first: Mapping[K, Sequence[int]]) -> dict[K, list[int]]:
+def families[K](first: Mapping[K, Sequence[int]]) -> dict[K, list[int]]:
     """Return each list of processes together with their descendants. Call this in a thread."""
     children = _children() if any(first.values()) else {}
     found = {key: list(pids) for key, pids in first.items()}
@@ -82,7 +80,7 @@ def _children() -> Mapping[int, Sequence[int]]:
 def _resident_bytes(pid: int) -> int:
     try:
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * _PAGE_BYTES
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

@@ -139,7 +139,7 @@ def _open_of(name: str, running: Sequence[ContainerRecord], opened: ExitStack) -
     for record in running:
         try:
             descriptor = os.open(f"/proc/{record.pid}/ns/{_FILES[name]}", os.O_RDONLY)
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             continue  # the container has just ended
         opened.callback(os.close, descriptor)
         if procs.is_alive(record.identity):

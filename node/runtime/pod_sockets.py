@@ -12,20 +12,19 @@ import socket
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 from node.runtime.helper.linux import setns
 from node.runtime.mounts import helper_command, python_environment
 
 __all__ = ["THIS_NETWORK", "in_new_thread", "socket_beside"]
 
-T = TypeVar("T")
 
 THIS_NETWORK: Final = "/proc/thread-self/ns/net"
 _HELPER_S: Final = 10.0
 
 
-def in_new_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+def in_new_thread[T](work: Callable[[], T]) -> asyncio.Future[T]:
     """Run a function in a thread that ends afterwards. So the function may move its thread to another namespace."""
     executor = ThreadPoolExecutor(1)
     try:

@@ -120,7 +120,7 @@ def _lower_thread(thread: int, nice: int) -> None:
 def _session_nice(pid: int) -> int | None:
     try:
         return int(Path(f"/proc/{pid}/autogroup").read_text().split()[-1])
-    except (OSError, IndexError):  # the process has ended, or the kernel has no autogroups
+    except OSError, IndexError:  # the process has ended, or the kernel has no autogroups
         return None
 
 

@@ -82,7 +82,7 @@ def identity_of(pid: int) -> ProcessIdentity | None:
     """Return the identity of a process. None if it does not exist or is a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The name of the command is in brackets, and can contain any byte. Field 3, the state, follows the last bracket.
     fields = stat.rpartition(b")")[2].split()
@@ -278,7 +278,7 @@ def environment_of(pid: int) -> dict[str, str]:
     read it."""
     try:
         raw = _read_environment(pid)
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return {}
     pairs = (entry.partition(b"=") for entry in raw.split(b"\0") if entry)
     return {os.fsdecode(key): os.fsdecode(value) for key, _, value in pairs}
@@ -348,14 +348,14 @@ def _killed(is_wanted: Callable[[int], bool]) -> Iterator[int]:
         pid = int(entry.name)
         try:
             descriptor = kernel.pidfd_open(pid)
-        except (ProcessLookupError, OSError):
+        except ProcessLookupError, OSError:
             continue  # the process has ended, or the number belongs to a thread
         try:
             # The descriptor was opened before this read, so both refer to the same process.
             if is_wanted(pid):
                 kernel.pidfd_send_signal(descriptor, signal.SIGKILL)
                 yield descriptor
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             continue  # the process has ended, or belongs to another user, and so to no container of this agent
         except OSError as error:
             if error.errno != errno.EINVAL:  # a zombie has no mounts

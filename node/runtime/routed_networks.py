@@ -94,7 +94,7 @@ class RoutedNetworks:
             program = None if self._layout.pod_network(uid).exists() else self._find_program(uid)
             try:
                 namespace = open_network(program) if program is not None else None
-            except (FileNotFoundError, ProcessLookupError):  # the program has just ended
+            except FileNotFoundError, ProcessLookupError:  # the program has just ended
                 namespace = None
             if namespace is not None and not os.path.samestat(os.fstat(namespace), os.stat(THIS_NETWORK)):
                 self._namespaces[uid] = namespace

@@ -329,7 +329,7 @@ class AgentServer(AgentServicer):
             raise StatusError(Code.INVALID_ARGUMENT, why)
         return container_id
 
-    async def _output(self, container_id: str, request: LogsRequest) -> AsyncGenerator[bytes, None]:
+    async def _output(self, container_id: str, request: LogsRequest) -> AsyncGenerator[bytes]:
         def ended() -> bool:
             running = (one.id for one in self._runtime.list_containers() if one.state is not ContainerState.EXITED)
             return not request.follow or container_id not in running

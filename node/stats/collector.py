@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from node.kubelet.consumption import has_ended
@@ -28,14 +28,13 @@ from node.storage.slow_calls import in_own_thread
 
 __all__ = ["NodeStats", "Shared"]
 
-T = TypeVar("T")
 
 #: A result is used again for ten times as long as it has taken, within these limits.
 _KEPT_FACTOR: Final = 10
 _KEPT_S_MIN, _KEPT_S_MAX = 1.0, 5.0
 
 
-class Shared(Generic[T]):
+class Shared[T]:
     """Runs ``work`` once for all callers that come while it runs, or shortly after it has succeeded."""
 
     def __init__(self, work: Callable[[], Coroutine[Any, Any, T]], clock: Clock) -> None:

@@ -6,14 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 __all__ = ["in_own_thread"]
 
-T = TypeVar("T")
 
-
-async def in_own_thread(function: Callable[[], T]) -> T:
+async def in_own_thread[T](function: Callable[[], T]) -> T:
     """Call a function. Unlike with ``asyncio.to_thread``, blocked calls delay neither other calls nor the exit."""
     future: Future[T] = Future()
 

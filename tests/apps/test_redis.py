@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
@@ -27,10 +27,8 @@ pytestmark = [
 
 CONTAINER_AND_NODE = "jsonpath={.status.containerStatuses[0].containerID} {.spec.nodeName}"
 
-T = TypeVar("T")
 
-
-def patiently(do: Callable[[], T]) -> T:
+def patiently[T](do: Callable[[], T]) -> T:
     """Call a function until it succeeds, as a program does when a connection breaks. Return its result."""
     deadline_s = time.monotonic() + PATIENCE_S
     while True:

@@ -42,7 +42,7 @@ def locked_bucket(folder: Path, name: str) -> Iterator[dict[str, str]]:
     def answers() -> bool:
         try:
             return bool(client.list_buckets())
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             return False
 
     command = ["weed", f"-logdir={folder}", "server", *(f"-{option}={value}" for option, value in options.items())]

@@ -46,7 +46,7 @@ class Site:
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{HTTP}/readyz", timeout=2) as answer:
                 return bool(answer.status == 200)
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             return False
 
     def kubectl(self, who: str, *argv: str) -> subprocess.CompletedProcess[str]:

@@ -53,7 +53,7 @@ def answers(ip: str, *, within_s: float = 5.0) -> bool:
     try:
         with urllib.request.urlopen(f"http://{ip}:8080/", timeout=within_s) as answer:
             return bool(answer.status == 200)
-    except (TimeoutError, OSError):
+    except TimeoutError, OSError:
         return False
 
 

@@ -71,7 +71,7 @@ def answers(connection):
     try:
         connection.sendall(b"HEAD /version HTTP/1.1\r\nHost: x\r\n\r\n")
         return connection.recv(65_536).startswith(b"HTTP/")
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
 
 

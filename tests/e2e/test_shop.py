@@ -50,7 +50,7 @@ class Customer:
         while not self._stop.is_set():
             try:
                 self.buy()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 time.sleep(0.1)
 
     def __enter__(self) -> Self:

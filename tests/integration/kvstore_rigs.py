@@ -115,7 +115,7 @@ class _InSimulator:
             raise
 
 
-async def _unless_ended(done: asyncio.Future[T], running: asyncio.Task[None]) -> T:
+async def _unless_ended[T](done: asyncio.Future[T], running: asyncio.Task[None]) -> T:
     """Return the result of ``done``. If the simulation has ended, raise its error instead."""
     waited: set[asyncio.Future[Any]] = {done, running}
     await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)

@@ -6,7 +6,6 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import grpc
 
@@ -17,10 +16,8 @@ from tests.integration.etcd_rig import free_port
 #: A limit that only detects hangs, because the machine may be busy.
 PATIENCE_S = 60.0
 
-T = TypeVar("T")
 
-
-async def answered(ask: Callable[[], Awaitable[T]]) -> T:
+async def answered[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request while the cluster has no leader or reports that it is unhealthy, as operators do."""
     async with asyncio.timeout(PATIENCE_S):
         while True:

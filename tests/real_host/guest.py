@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 _SSH_OPTIONS = ("BatchMode=yes", "StrictHostKeyChecking=no", "LogLevel=error", "ConnectTimeout=60")
 
 
-def eventually(holds: Callable[[], _T], what: str) -> _T:
+def eventually[T](holds: Callable[[], _T], what: str) -> _T:
     """Return the first true result."""
     deadline_s = time.monotonic() + PATIENCE_S
     while not (result := holds()):

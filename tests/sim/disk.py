@@ -141,7 +141,7 @@ class _SimFile:
             raise AssertionError(f"{what}: the handle is of a process that is dead")
         try:
             self._disk.step(what)
-        except (PowerLoss, StorageError):
+        except PowerLoss, StorageError:
             if callable(halfway):
                 halfway()
             raise

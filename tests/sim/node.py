@@ -11,7 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from controlplane.base.errors import CorruptStateError, RemovedError, StorageError
 from controlplane.base.long_steps import LONG_S
@@ -40,7 +40,6 @@ from tests.sim.scheduler import NodeClock, Scheduler
 
 __all__ = ["Breakage", "SimNode", "at_once", "run_now"]
 
-T = TypeVar("T")
 
 CLUSTER_ID = 1
 #: The interval between progress notifications of a watch.
@@ -68,11 +67,11 @@ class Breakage:
         self.on_start = on_start
 
 
-async def _at_once(operation: Callable[[], T]) -> T:
+async def _at_once[T](operation: Callable[[], T]) -> T:
     return operation()
 
 
-def run_now(work: Coroutine[Any, Any, T]) -> T:
+def run_now[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never waits."""
     try:
         work.send(None)
@@ -81,7 +80,7 @@ def run_now(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("it waited for something")
 
 
-def at_once(operation: Callable[[], T], /) -> Awaitable[T]:
+def at_once[T](operation: Callable[[], T], /) -> Awaitable[T]:
     return _at_once(operation)
 
 
@@ -332,7 +331,7 @@ class SimNode:
             self.disk.stop_at = len(self.disk.operations) + self._s.rand.randint(0, 3)
             try:
                 operation()
-            except (PowerLoss, StorageError):
+            except PowerLoss, StorageError:
                 break  # this is the intended interruption
         if power:
             self.disk.power_loss()

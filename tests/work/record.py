@@ -65,7 +65,9 @@ def table(counted: Operations, recorded: Operations) -> str:
             change = f" ({after / before - 1:+.0%})" if before and abs(after / before - 1) >= 0.01 else ""
             rows[-1].append(f"{after:,}{change}")
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths, strict=False)]) for name, *cells in rows)
+    return "\n".join(
+        "  ".join([name.ljust(first), *map(str.rjust, cells, widths, strict=False)]) for name, *cells in rows
+    )
 
 
 def details(counts: Counts) -> str:

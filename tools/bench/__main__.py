@@ -167,7 +167,7 @@ def main(
     except ConfigError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(_NOT_STARTED)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         click.echo("interrupted; the clusters were removed", err=True)
         sys.exit(_INTERRUPTED)
     for name, why in failures.items():

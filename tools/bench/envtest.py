@@ -147,5 +147,5 @@ def _is_healthy(url: str, path: str) -> bool:
         try:
             connection.request("GET", path)
             return connection.getresponse().status == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False

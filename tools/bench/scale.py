@@ -174,7 +174,7 @@ def main(
             if stock := stock and find_program(stock):
                 sys.exit(0 if uvloop.run(_run_stock(plan, Path(folder), port_base, stock)) else _FAILED)
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         click.echo("interrupted, so the outcome is unknown; the cluster was removed", err=True)
         sys.exit(_INTERRUPTED)
     except ConfigError as error:

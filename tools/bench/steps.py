@@ -158,10 +158,10 @@ def _put(plural: str, number: int) -> rpc_pb2.RequestOp:
 
 
 #: A generator that prepares a case, yields once, and then does the work that is measured.
-Case = Callable[[Api], AsyncGenerator[None, None]]
+Case = Callable[[Api], AsyncGenerator[None]]
 
 
-async def large_definition(api: Api) -> AsyncGenerator[None, None]:
+async def large_definition(api: Api) -> AsyncGenerator[None]:
     """Apply a definition of the maximum size twice, label it, read it and its OpenAPI document, delete it."""
     made = definition("workflows", _FIELDS_MAX)
     path = f"{_DEFINITIONS}/{made['metadata']['name']}"
@@ -175,7 +175,7 @@ async def large_definition(api: Api) -> AsyncGenerator[None, None]:
     await _gone(api, path)
 
 
-async def many_definitions(api: Api) -> AsyncGenerator[None, None]:
+async def many_definitions(api: Api) -> AsyncGenerator[None]:
     """Apply eleven definitions at once, with the sizes of Kyverno's definitions."""
     sizes = (5_300, 5_300, 700, 700, 350, 350, 200, 200, 200, 100, 100)
     made = [definition(f"policie{chr(97 + number)}s", fields) for number, fields in enumerate(sizes)]
@@ -183,7 +183,7 @@ async def many_definitions(api: Api) -> AsyncGenerator[None, None]:
     await asyncio.gather(*map(api.apply, made))
 
 
-async def deleted_kind(api: Api) -> AsyncGenerator[None, None]:
+async def deleted_kind(api: Api) -> AsyncGenerator[None]:
     """Delete a kind with 10,000 objects."""
     made = definition("widgets", 20)
     path = f"{_DEFINITIONS}/{made['metadata']['name']}"
@@ -194,7 +194,7 @@ async def deleted_kind(api: Api) -> AsyncGenerator[None, None]:
     await _gone(api, path)
 
 
-async def long_list(api: Api) -> AsyncGenerator[None, None]:
+async def long_list(api: Api) -> AsyncGenerator[None]:
     """List 20,000 objects, as kubectl does and as informers do."""
     await api.apply(definition("widgets", 20))
     await api.fill("widgets", 20_000)
@@ -205,7 +205,7 @@ async def long_list(api: Api) -> AsyncGenerator[None, None]:
         assert len((await answer.json())["rows"]) == 20_000
 
 
-async def large_object(api: Api) -> AsyncGenerator[None, None]:
+async def large_object(api: Api) -> AsyncGenerator[None]:
     """Create a custom resource of the maximum size, and patch it in all ways."""
     made = definition("widgets", 20)
     schema = made["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
@@ -223,7 +223,7 @@ async def large_object(api: Api) -> AsyncGenerator[None, None]:
     await api.ask("PATCH", f"{path}?fieldManager=bench&force=true", obj, "application/apply-patch+yaml")
 
 
-async def many_watches(api: Api) -> AsyncGenerator[None, None]:
+async def many_watches(api: Api) -> AsyncGenerator[None]:
     """Open 1,000 watches at once. Each starts at a revision that 100 later changes have followed."""
     await api.apply(definition("widgets", 20))
     await api.fill("widgets", 1_000)

@@ -58,7 +58,7 @@ class WatchReaders:
         for descriptor, _ in self._epoll.poll(0, 64):
             try:
                 data = self._sockets[descriptor].recv(_READ_BYTES)
-            except (ssl.SSLWantReadError, BlockingIOError):
+            except ssl.SSLWantReadError, BlockingIOError:
                 continue
             except OSError:
                 data = b""

@@ -57,7 +57,7 @@ def main(
         names = only or [*DRILLS, *(() if without_data else DATA_DRILLS)]
         with collected_logs() as logs:
             asyncio.run(_run(rows, logs, names, fleet_keys, () if without_etcd or only else keys, port_base))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         interrupted = True
     print_table(rows)
     if interrupted:

@@ -66,7 +66,7 @@ class BootstrapToken:
         try:
             data = {key: base64.b64decode(text).decode() for key, text in (values.get("data") or {}).items()}
             until_s = parse_time(data["expiration"]).seconds if data.get("expiration") else None
-        except (ValueError, TypeError, OverflowError):
+        except ValueError, TypeError, OverflowError:
             return None
         token = cls(
             data.get("token-id", ""),

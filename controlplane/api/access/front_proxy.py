@@ -89,7 +89,7 @@ def _parsed(value: bytes) -> FrontProxyCertificate | None:
     try:
         fields = json.loads(value)
         return FrontProxyCertificate(str(fields["authority"]), str(fields["client"]), int(fields["created_ms"]))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
 
 

@@ -68,6 +68,6 @@ def _spec_of(request: api_pb2.Unstructured) -> dict[str, Any]:
     """Return the spec of a request that is not validated yet. It is empty if the request is malformed."""
     try:
         spec = fields_of(request).get("spec")
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return {}
     return spec if isinstance(spec, dict) else {}

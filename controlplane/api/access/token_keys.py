@@ -109,7 +109,7 @@ class RsaKey:
     def __init__(self, pem: bytes) -> None:
         try:  # the validation of the primes would block the event loop, and a replica has generated them
             key = serialization.load_pem_private_key(pem, password=None, unsafe_skip_rsa_key_validation=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             key = None
         if not isinstance(key, rsa.RSAPrivateKey):
             text = f"{_RSA_KEY.decode()} in the store is not an RSA key; delete it, and a new one is created"

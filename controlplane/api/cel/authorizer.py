@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.api.cel.functions import Functions
 from controlplane.api.cel.types import EvaluationError, Type
@@ -61,14 +61,11 @@ class AuthorizerCheck:
         return self.answers[question]
 
 
-_Found = TypeVar("_Found")
-
-
 #: Evaluates the expressions for a request. The arguments are the variables of the authorizer and the budget.
-Judge = Callable[[dict[str, Any], Steps], _Found]
+Judge = Callable[[dict[str, Any], Steps], Found]
 
 
-async def with_answers(judge: Judge[_Found], user: UserInfo, about: Attributes, why: Why, steps: Steps) -> _Found:
+async def with_answers[Found](judge: Judge[Found], user: UserInfo, about: Attributes, why: Why, steps: Steps) -> Found:
     """Call ``judge`` again until all its authorization checks are answered, and return its result.
 
     ``about`` is the resource of the request. ``steps`` is the budget for all calls together.

@@ -286,7 +286,7 @@ def _is_read_by(read: Callable[[str], Any], wrong: str) -> Callable[[str], str |
     def check(text: str) -> str | None:
         try:
             read(text)
-        except (ValueError, EvaluationError):
+        except ValueError, EvaluationError:
             return wrong
         return None
 

@@ -233,7 +233,9 @@ class TypeBindings:
         if isinstance(wanted, ObjectType) or isinstance(given, ObjectType):
             return wanted == given
         return (
-            wanted.name == given.name and len(wanted.of) == len(given.of) and all(map(self._fits, wanted.of, given.of, strict=False))
+            wanted.name == given.name
+            and len(wanted.of) == len(given.of)
+            and all(map(self._fits, wanted.of, given.of, strict=False))
         )
 
     def _bound(self, kind: Type) -> Type:

@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from controlplane.api.cel.authorizer import AUTHORIZER_TYPES
 from controlplane.api.cel.objects import JSON_PATCH, OBJECT, as_json
@@ -174,21 +174,17 @@ class MatchConditions:
         return True, ", ".join(errors)
 
 
-_Said = TypeVar("_Said")
-_Read = TypeVar("_Read")
-
-
-def _once(read: Callable[[_Said], _Read]) -> Callable[[_Said], _Read]:
+def _once[Said, Read](read: Callable[[Said], Read]) -> Callable[[Said], Read]:
     """Cache the result for each input, including errors, because every write needs it."""
 
     @lru_cache(maxsize=1_000)
-    def outcome(said: _Said) -> _Read | ValueError:
+    def outcome(said: Said) -> Read | ValueError:
         try:
             return read(said)
         except ValueError as error:
             return error
 
-    def known(said: _Said) -> _Read:
+    def known(said: Said) -> Read:
         found = outcome(said)
         if isinstance(found, ValueError):
             raise found
@@ -361,7 +357,7 @@ def mutating_policy_of(fields: bytes) -> MutatingPolicy:
     return _compiled_policy(MutatingPolicy, fields)
 
 
-def _compiled_policy(compiled: Callable[[Json], _Read], fields: bytes) -> _Read:
+def _compiled_policy[Read](compiled: Callable[[Json], Read], fields: bytes) -> Read:
     try:
         return compiled(json.loads(fields)["spec"])
     # the policy was written to the store directly, without validation

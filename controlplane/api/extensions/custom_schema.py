@@ -79,7 +79,7 @@ def check_custom_schema(node: Node, path: str, *, has_status: bool = False) -> F
         root = _Place(path, {}, is_root=True, compiles=is_supported and len(faults.causes) == before)
         _keywords(node, root, faults, steps)
         _costs(root.costs, path, faults)
-    except (TooManyStepsError, RecursionError):
+    except TooManyStepsError, RecursionError:
         faults.forbidden(path, "it takes too long to check: it is too deep, or has too large patterns or rules")
     if not is_supported and not faults.causes:
         faults.invalid(path, "", "$schema is not supported")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Container, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.api.flow.defaults import MANDATORY, default_levels, default_schemas
 from controlplane.kube.users import Attributes, UserInfo, service_account
@@ -19,7 +19,6 @@ from controlplane.pb.k8s.flowcontrol_v1_pb2 import (
 
 __all__ = ["SEATS_MAX", "Configuration", "LevelLimits", "distinguisher"]
 
-ObjectT = TypeVar("ObjectT", FlowSchema, PriorityLevelConfiguration)
 
 #: The seats of a replica whose event loop does not lag. A kube-apiserver has as many.
 SEATS_MAX: Final = 600
@@ -77,7 +76,9 @@ def distinguisher(schema: FlowSchema, user: UserInfo, request: Attributes) -> st
     return {"ByUser": user.name, "ByNamespace": request.namespace}.get(schema.spec.distinguisherMethod.type, "")
 
 
-def _with_defaults(stored: Iterable[ObjectT], defaults: Iterable[ObjectT]) -> Iterator[ObjectT]:
+def _with_defaults[ObjectT: (FlowSchema, PriorityLevelConfiguration)](
+    stored: Iterable[ObjectT], defaults: Iterable[ObjectT]
+) -> Iterator[ObjectT]:
     """Yield the objects so that a later one replaces an earlier one of the same name. Earlier releases stored any spec
     under a mandatory name, so such an object gives only its uid."""
     by_name = {one.metadata.name: one for one in defaults}

@@ -68,7 +68,7 @@ class Agents:
             with _errors(node):
                 return await getattr(stub, method)(request, timeout=timeout_s)
 
-    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call a method and yield its answers. ``request`` is a message, or an async iterator of messages for a
         bidirectional method.
 
@@ -133,7 +133,7 @@ async def _send(call: Any, messages: AsyncIterator[Any]) -> None:
         async for message in messages:
             await (send(message.SerializeToString()) if send else call.write(message))
         await call.done_writing()
-    except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+    except grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError:
         pass  # the call has ended; the reader of its answers gets the reason
     except Exception as error:  # noqa: BLE001 - whatever the client sent, its call ends
         _log.info("event=call_broken_off reason=%r", error)

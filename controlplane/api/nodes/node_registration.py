@@ -76,7 +76,7 @@ class NodeRegistration:
                 else:
                     stored = await self._update(stored, hello.node)
                 return await self._update_status(stored, hello)
-            except (ConflictError, AlreadyExistsError, NotFoundError):
+            except ConflictError, AlreadyExistsError, NotFoundError:
                 continue  # the Node has changed since it was read, so read it again
             except UnreadableError as error:
                 # The value is no Node. The agent knows the right content, so the value can be replaced. Without a Node

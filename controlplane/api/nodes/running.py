@@ -36,7 +36,7 @@ class AgentCalls(Protocol):
         """Call a method with a single answer."""
         ...
 
-    def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call a method and yield its answers. ``request`` is a message, or an async iterator of messages for a
         bidirectional method."""
         ...
@@ -51,7 +51,7 @@ class ContainerAddress:
     pod: Pod
     container: str
 
-    def stream(self, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    def stream(self, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call the node's agent; see :class:`AgentCalls`."""
         return self.agents.stream(self.node, method, request)
 
@@ -85,7 +85,7 @@ class RunningPods:
         node: Node = (await self._store.require(_NODES, "", pod.spec.nodeName)).message()
         return ContainerAddress(self._calls_to(node, agents), node, pod, container or "")
 
-    async def logs(self, request: api_pb2.LogsRequest) -> AsyncGenerator[api_pb2.LogChunk, None]:
+    async def logs(self, request: api_pb2.LogsRequest) -> AsyncGenerator[api_pb2.LogChunk]:
         """Stream the log of a container."""
         place = await self.find(request.namespace, request.pod, request.container)
         asked = api_pb2.LogsRequest()

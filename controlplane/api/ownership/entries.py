@@ -147,7 +147,7 @@ def read_entries(meta: Any) -> list[OwnerEntry]:
         if entry is None:
             try:
                 entry = _decoded(message)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return []
             _DECODED.keep(encoded, entry, len(encoded) + PATH_BYTES * len(entry.fields))
         found[entry.identity] = entry

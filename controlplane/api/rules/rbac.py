@@ -244,7 +244,7 @@ def selects(selector: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     """Whether a LabelSelector in JSON matches the labels. An unreadable selector matches nothing."""
     try:
         return selector_matches_labels(LabelSelector(**selector), labels)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -50,5 +50,5 @@ def _requests_written(obj: Deployment | ReplicaSet) -> dict[str, frozenset[str]]
         spec = json.loads(obj.metadata.annotations.get(_LAST_APPLIED, ""))["spec"]["template"]["spec"]
         containers = [*(spec.get("initContainers") or ()), *(spec.get("containers") or ())]
         return {c["name"]: frozenset((c.get("resources") or {}).get("requests") or ()) for c in containers}
-    except (ValueError, LookupError, TypeError, AttributeError):  # there is no annotation, or it is damaged
+    except ValueError, LookupError, TypeError, AttributeError:  # there is no annotation, or it is damaged
         return None

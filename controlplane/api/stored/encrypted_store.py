@@ -121,7 +121,7 @@ class EncryptedStore:
         async with self._inner.watch(request) as responses, aclosing(self._opened(responses)) as opened:
             yield opened
 
-    async def _opened(self, responses: AsyncIterator[e.WatchResponse]) -> AsyncGenerator[e.WatchResponse, None]:
+    async def _opened(self, responses: AsyncIterator[e.WatchResponse]) -> AsyncGenerator[e.WatchResponse]:
         async for response in responses:
             opened = e.WatchResponse()
             opened.CopyFrom(response)  # other watches get the same response object

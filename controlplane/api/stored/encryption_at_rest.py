@@ -333,7 +333,7 @@ def _key(key: Section, provider: str, make: Callable[[bytes], Any], sizes: tuple
             raise key.invalid(f"Required value: {field} is a mandatory field for a key", field)
     try:
         secret = base64.b64decode(key.text("secret").replace("\n", ""), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise key.invalid("Invalid value: secrets must be base64 encoded", "secret") from None
     if len(secret) not in sizes:
         wanted = " ".join(map(str, sizes))

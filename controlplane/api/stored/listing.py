@@ -222,7 +222,7 @@ def _read_token(token: str, places: ObjectKeys) -> tuple[int, bytes]:
         revision, start = _held(token)
         valid = isinstance(revision, int) and (0 < revision < 1 << 63 or revision == _NEWEST)
         valid = valid and (not start or start.startswith(tuple(places.prefixes)))
-    except (binascii.Error, ValueError, KeyError, TypeError, AttributeError):
+    except binascii.Error, ValueError, KeyError, TypeError, AttributeError:
         valid = False
     if not valid:
         raise bad_request(

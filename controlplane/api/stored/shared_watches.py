@@ -199,7 +199,7 @@ class SharedWatches:
 
     async def _responses(
         self, key: _Key, term: Term | None, places: ObjectKeys, request: etcd.WatchCreateRequest
-    ) -> AsyncGenerator[etcd.WatchResponse | list[ObjectChange], None]:
+    ) -> AsyncGenerator[etcd.WatchResponse | list[ObjectChange]]:
         since, was_dropped = request.start_revision - 1, False
         turns, loop = CooperativeLoop(self._clock), asyncio.get_running_loop()
         while True:

@@ -152,7 +152,7 @@ def raw_message(kind: Kind, key: bytes, value: bytes) -> bytes:
     if value.startswith(head):
         try:
             start, size = read_varint(value, len(head), LENGTH_BITS)
-        except (IndexError, OverflowError):
+        except IndexError, OverflowError:
             start, size = 0, len(value) + 1  # this makes the parser below report what is wrong
         if start + size <= len(value):
             return value[start : start + size]
@@ -173,7 +173,7 @@ def version_in(value: bytes) -> str:
         return first[1].decode()
     try:
         found = json.loads(value)["apiVersion"]
-    except (ValueError, RecursionError, KeyError, TypeError):
+    except ValueError, RecursionError, KeyError, TypeError:
         return ""
     return found if isinstance(found, str) else ""
 

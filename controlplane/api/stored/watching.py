@@ -106,7 +106,7 @@ class Watches:
         term: Term | None,
         since: int,
         listed: Callable[[Page], None] | None,
-    ) -> AsyncGenerator[list[ObjectEvent], None]:
+    ) -> AsyncGenerator[list[ObjectEvent]]:
         kv, bookmarks, turns = self._kv, request.bookmarks, CooperativeLoop(self._clock)
         kind, matches, obscure_event = selection.kind, selection.matches, selection.obscure_event
         if not since:

@@ -12,14 +12,13 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
 
-F = TypeVar("F", bound=Callable[..., Any])
 _PLAIN = b"QDSNAP\r\n"
 
 
@@ -55,7 +54,7 @@ encryption_option = click.option(
 )
 
 
-def source_options(function: F) -> F:
+def source_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that select and decrypt a state in a repository."""
     for option in (
         click.option(

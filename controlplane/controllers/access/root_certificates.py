@@ -65,6 +65,6 @@ class RootCertificates(Controller):
                 elif dict(stored.data) != dict(wanted.data):
                     wanted.metadata.CopyFrom(stored.metadata)
                     await self.env.client.update(wanted)
-            except (AlreadyExistsError, ConflictError, NotFoundError):
+            except AlreadyExistsError, ConflictError, NotFoundError:
                 continue  # the copy changed, which causes another event, or the namespace is gone
         return None if key else _AGAIN_S

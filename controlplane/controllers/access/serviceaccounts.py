@@ -64,7 +64,7 @@ class DefaultServiceAccounts(Controller):
             account.metadata.name, account.metadata.namespace = _DEFAULT, namespace
             try:
                 await self.env.client.create(account)
-            except (AlreadyExistsError, NotFoundError):
+            except AlreadyExistsError, NotFoundError:
                 continue  # the account exists already, or the namespace is gone
         return None
 

@@ -50,7 +50,7 @@ class BackupTerm:
             yield
         except FencedError:
             raise
-        except (ConflictError, NotFoundError):
+        except ConflictError, NotFoundError:
             return  # the cache will show the change, and the next round decides again
         except ApiError as error:
             self.report.failures.update({claim_of(one): f"{what}: {error}" for one in volumes})

@@ -183,7 +183,7 @@ class PodControl:
         unsent.discard(name)
         try:
             deleted = await self._env.client.delete(Pod, name, namespace=pod.metadata.namespace, uid=pod.metadata.uid)
-        except (NotFoundError, ConflictError):
+        except NotFoundError, ConflictError:
             self.expectations.deletion_observed(key, name)  # already gone, or another pod has the name
         except ApiError as error:
             if not error.unknown_outcome:

@@ -55,7 +55,7 @@ class Revision:
         """The pod template in this revision, or None if the object has other content."""
         try:
             values = dict(fields_of(self.obj)["data"]["spec"]["template"])
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return None
         values.pop("$patch", None)
         reader, template = MessageReader(unknown=[]), PodTemplateSpec()

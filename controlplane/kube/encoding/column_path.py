@@ -88,7 +88,7 @@ class ColumnPath:
         """Return all values that the path finds."""
         try:
             return _Search().follow(self._steps, [value])
-        except (_MisfitError, _TooMuchWorkError):
+        except _MisfitError, _TooMuchWorkError:
             return []
 
 

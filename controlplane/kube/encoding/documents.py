@@ -196,7 +196,7 @@ class _Loader(yaml.CSafeLoader):
         repeated: collects a message for each duplicate key. With None, duplicate keys are refused.
     """
 
-    yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
+    yaml_implicit_resolvers: dict[str | None, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
 
     def __init__(self, stream: str, repeated: list[str] | None = None) -> None:
         super().__init__(stream)

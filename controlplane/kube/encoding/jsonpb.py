@@ -167,7 +167,7 @@ def fields_v1_values(raw: bytes) -> Any:
     """Parse the JSON of managed fields. Invalid JSON counts as no fields, because it must not make a list fail."""
     try:
         return _STRICT_JSON.decode(raw.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
@@ -21,13 +21,12 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["as_message", "as_unstructured", "read_message"]
 
-MessageT = TypeVar("MessageT", bound=Message)
 
 #: Longer JSON texts are not cached, so that the cache stays small.
 _CACHED_BYTES_MAX: Final = 32 * 1024
 
 
-def as_message(obj: Any, message: type[MessageT]) -> MessageT:
+def as_message[MessageT: Message](obj: Any, message: type[MessageT]) -> MessageT:
     """Convert an object to a new message.
 
     Raises:
@@ -40,7 +39,7 @@ def as_message(obj: Any, message: type[MessageT]) -> MessageT:
     return made
 
 
-def read_message(obj: Any, message: type[MessageT]) -> tuple[MessageT, tuple[FieldCause, ...]]:
+def read_message[MessageT: Message](obj: Any, message: type[MessageT]) -> tuple[MessageT, tuple[FieldCause, ...]]:
     """Convert an object to a new message, and return it with the errors of the values that do not fit. An object that
     is such a message already is copied."""
     if isinstance(obj, message):

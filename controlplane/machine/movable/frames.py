@@ -169,7 +169,7 @@ def _decode(data: bytes, sender: bytes) -> NamedMessage | ClientList | None:
         part, parts, count = _PART.unpack_from(data, _HEADER.size)
         entries = _CLIENT.iter_unpack(data[_HEADER.size + _PART.size :][: count * _CLIENT.size])
         clients = tuple(((socket.inet_ntoa(ip), source), port) for ip, source, port in entries)
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return None
     return ClientList(part, parts, clients) if part < parts <= CLIENTS_MAX // _CLIENTS_IN_FRAME else None
 

@@ -210,7 +210,7 @@ async def _serves(session: aiohttp.ClientSession, replica: str) -> bool:
         async with session.get(f"http://{host}:{port + 1}/readyz") as answer:
             await answer.read()
             return answer.status == 200
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return False
 
 

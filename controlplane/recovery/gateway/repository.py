@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from controlplane.base.errors import StorageError
 from controlplane.base.rand import Rand
@@ -30,7 +30,6 @@ __all__ = ["BlobIndex", "VolumeRepository"]
 
 log = logging.getLogger("quarterdeck.backup")
 
-T = TypeVar("T")
 
 _FOLDER: Final = "volumes"
 _VERSION_MAX: Final = 2
@@ -153,7 +152,7 @@ class VolumeRepository:
     def _read_any_copy(self, index: BlobIndex, pack: str, blobs: Sequence[Blob]) -> list[tuple[Blob, bytes]]:
         try:
             return self.read_blobs(pack, blobs)
-        except (ResticError, StorageError):
+        except ResticError, StorageError:
             return [self._read_first_intact(index.find(blob.name)) for blob in blobs]
 
     def _read_first_intact(self, copies: Sequence[tuple[str, Blob]]) -> tuple[Blob, bytes]:
@@ -195,7 +194,7 @@ class VolumeRepository:
         _retrying(write)
 
 
-def _retrying(request: Callable[[], T]) -> T:
+def _retrying[T](request: Callable[[], T]) -> T:
     for delay_s in _RETRY_DELAYS_S:
         try:
             return request()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import ClassVar, Generic, NamedTuple, TypeVar
+from typing import ClassVar, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -32,7 +32,6 @@ __all__ = [
     "excluded",
 ]
 
-KeyT = TypeVar("KeyT", bound=Hashable)
 
 #: A reason for users, and the nodes that it excludes.
 Exclusion = tuple[str, int]
@@ -98,7 +97,7 @@ class PluginContext:
     excluded_by: dict[type, int] = field(default_factory=dict)
 
 
-class Plugin(Generic[KeyT]):
+class Plugin[KeyT: Hashable]:
     """One rule of the scheduler. An instance serves one class of pods in one plan. All sets of nodes are integers
     (``nodesets``)."""
 

@@ -35,11 +35,11 @@ def load_store(data_dir: Path) -> SavedStore:
     path = data_dir / STORE_FILE
     try:
         saved = json_format.Parse(path.read_bytes(), SavedStore(), ignore_unknown_fields=True)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return SavedStore()
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-    except (json_format.ParseError, ValueError):  # its text may quote the password
+    except json_format.ParseError, ValueError:  # its text may quote the password
         raise ConfigError(f"{path} is damaged: remove this member, and add it again") from None
     if saved.version > _FORMAT:
         raise ConfigError(f"{path} has format {saved.version}, but this program reads up to {_FORMAT}: use a newer one")

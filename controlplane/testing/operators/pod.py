@@ -76,7 +76,7 @@ def names_certificates(program: str, settings: Sequence[str]) -> bool:
     try:
         with open(program, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
             is_in_program = content.find(path.encode()) >= 0
-    except (OSError, ValueError):  # the program is empty, or may only be executed
+    except OSError, ValueError:  # the program is empty, or may only be executed
         is_in_program = False
     return is_in_program or any(path in one for one in settings)
 

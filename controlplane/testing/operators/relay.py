@@ -282,7 +282,7 @@ class OperatorRelay:
                 await deliver(
                     json.dumps({"type": "ERROR", "object": _status(410, "too old resource version")}).encode()
                 )
-        except (OSError, aiohttp.ClientError):
+        except OSError, aiohttp.ClientError:
             how = "broken"
         finally:
             self._watches.discard(watch)
@@ -308,7 +308,7 @@ def _name_in(body: bytes) -> str:
     """Return the name of an object to create. A generated name gets a suffix that matches its pattern."""
     try:
         manifest = unpacked(body, drops_unknown=True) if body.startswith(ENVELOPE) else json.loads(body)
-    except (ApiError, ValueError):  # the API server will explain it
+    except ApiError, ValueError:  # the API server will explain it
         return ""
     prefix = at(manifest, "metadata", "generateName")
     return str(at(manifest, "metadata", "name") or (f"{prefix}*" if prefix else ""))

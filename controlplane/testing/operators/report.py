@@ -203,7 +203,9 @@ def summary_text(result: SweepResult, replay: Replay | None = None) -> str:
     if result.trials:
         table = coverage_table(result)
         widths = [max(len(row[column]) for row in table) for column in range(len(table[0]))]
-        lines += ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=False)]) for row in table]
+        lines += [
+            "  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=False)]) for row in table
+        ]
         lines.append("")
     lines += [*remarks(result), ""]
     if result.warnings:

@@ -33,7 +33,7 @@ _TIME: Final = re.compile(rb"([\d-]+T[\d:]+)(?:\.(\d{1,9}))?(Z|[-+][\d:]+)")
 
 async def follow(
     path: Path, tail_lines: int | None, *, ended: Callable[[], bool], clock: Clock
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the content of a log's files, and then appended data, until ``ended()`` is true and everything was read."""
     file = await asyncio.to_thread(_open_at_tail, path, tail_lines)
     try:
@@ -86,9 +86,7 @@ def _open_after(path: Path, file: BinaryIO | None) -> BinaryIO | None:
     return None
 
 
-async def read(
-    chunks: AsyncIterator[bytes], *, timestamps: bool = False, since_ms: int = 0
-) -> AsyncGenerator[bytes, None]:
+async def read(chunks: AsyncIterator[bytes], *, timestamps: bool = False, since_ms: int = 0) -> AsyncGenerator[bytes]:
     """Yield the output of the program from the content of its log.
 
     Args:

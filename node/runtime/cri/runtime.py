@@ -220,7 +220,7 @@ class CriRuntime:
             self._image_mounts.snapshotter = str(of_containerd.get("snapshotter", ""))
             handler = of_containerd["runtimes"][of_containerd["defaultRuntimeName"]]
             return bool(handler["options"]["SystemdCgroup"])
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             return False
 
     async def close(self) -> None:
@@ -807,5 +807,5 @@ def _pid(info: Mapping[str, str]) -> int:
     not provide it."""
     try:
         return int(json.loads(info["info"])["pid"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return 0

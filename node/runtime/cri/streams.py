@@ -209,6 +209,6 @@ def _exit_code(result: bytes) -> int:
         if status.get("reason") == "NonZeroExitCode":
             return int(next(one["message"] for one in status["details"]["causes"] if one["reason"] == "ExitCode"))
         message = str(status["message"])
-    except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
+    except ValueError, KeyError, TypeError, AttributeError, StopIteration:
         message = "the runtime did not report the exit status of the command"
     raise ContainerRuntimeError("ExecError", message)

@@ -143,7 +143,7 @@ def _show_all_devices(root: Root) -> None:
         for path in (f"{directory}/{name}" for name in names):
             try:
                 device = os.open(path, PATH | os.O_NOFOLLOW)
-            except (FileNotFoundError, PermissionError):
+            except FileNotFoundError, PermissionError:
                 continue
             is_device = stat.S_IFMT(os.fstat(device).st_mode) in (stat.S_IFCHR, stat.S_IFBLK)
             if is_device and path != "/dev/console" and not os.path.lexists(root.top + path):

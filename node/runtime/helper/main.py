@@ -327,7 +327,7 @@ def _become(argv: list[str], env: dict[str, str], seccomp: str) -> None:
     for place in places:
         try:
             os.execve(place + argv[0], argv, env)  # noqa: S606 - the container's program
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError as error:
             found = error

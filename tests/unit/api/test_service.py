@@ -40,7 +40,7 @@ class Wire:
 class FakeAgents:
     """Fake agents that record their requests."""
 
-    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:
         yield api_pb2.LogChunk(data=f"{method} {request.pod}/{request.container}@{node.metadata.name}".encode())
 
     async def ask(self, node: Node, method: str, request: Any, *, timeout_s: float) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from controlplane.base.cooperative import Parts
 from controlplane.controllers.workloads.deployment_decide import DESIRED_REPLICAS, REVISION, new_replica_set
@@ -12,10 +11,8 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 
 __all__ = ["deployment", "node", "pod", "replica_set", "service", "set_of", "whole"]
 
-T = TypeVar("T")
 
-
-def whole(parts: Parts[T]) -> T:
+def whole[T](parts: Parts[T]) -> T:
     """Run all parts of a cooperative computation, and return its result."""
     while True:
         try:

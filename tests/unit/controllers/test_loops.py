@@ -105,9 +105,9 @@ async def test_a_large_set_is_not_looked_at_for_each_pod_but_replaces_a_lost_one
         await w.settle()
         assert len(w.pods(app="web")) == 200
         looks = 0
-        for pod in w.pods(app="web"):
-            pod.status.conditions.add(type="Ready", status="True")
-            w.api.put(pod)
+        for one in w.pods(app="web"):
+            one.status.conditions.add(type="Ready", status="True")
+            w.api.put(one)
             await w.settle(5)
         assert looks == 0
         await w.pass_time(0.1)

@@ -132,7 +132,7 @@ async def test_a_snapshot_stream_with_hasleader_is_complete(desk: Desk) -> None:
 async def test_a_snapshot_stream_can_be_ended_between_two_chunks(desk: Desk) -> None:
     closed = []
 
-    async def pieces() -> AsyncGenerator[int, None]:
+    async def pieces() -> AsyncGenerator[int]:
         try:
             for piece in range(10):
                 yield piece

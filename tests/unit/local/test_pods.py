@@ -34,7 +34,7 @@ def members(group: int) -> list[int]:
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = path.read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         if int(fields[2]) == group and fields[0] != "Z":
             found.append(int(path.parent.name))

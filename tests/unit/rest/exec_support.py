@@ -34,7 +34,7 @@ class Agents:
     async def ask(self, node: Node, method: str, request: Any, *, timeout_s: float) -> Any:
         raise NotImplementedError
 
-    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[ExecOutput, None]:
+    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[ExecOutput]:
         self.inputs.append(await anext(request))
         reading = asyncio.create_task(self._read(request))
         try:

@@ -17,6 +17,6 @@ class NotingAgents:
     def __init__(self) -> None:
         self.asked: list[api_pb2.LogsRequest] = []
 
-    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:
         self.asked.append(request)
         yield api_pb2.LogChunk(data=b"{}")

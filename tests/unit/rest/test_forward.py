@@ -28,7 +28,7 @@ class EchoAgents:
     def __init__(self) -> None:
         self.open = 0
 
-    async def stream(self, node: Node, method: str, request: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+    async def stream(self, node: Node, method: str, request: AsyncIterator[Any]) -> AsyncGenerator[Any]:
         port = (await anext(request)).start.port
         if port not in (80, 82):
             raise ApiError(Code.FAILED_PRECONDITION, "nothing takes connections")

@@ -25,7 +25,7 @@ class DeafAgents:
         self.connected = asyncio.Event()
         self.ended = asyncio.Event()
 
-    async def stream(self, node: Node, method: str, request: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+    async def stream(self, node: Node, method: str, request: AsyncIterator[Any]) -> AsyncGenerator[Any]:
         await anext(request)
         self.connected.set()
         try:

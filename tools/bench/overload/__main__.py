@@ -87,7 +87,7 @@ def main(
             kind = PEER if stock else RELEASE if release else OURS
             store = started(kind, Path(folder), port_base, tls=True, archive=not stock, release=earlier)
             verdict = uvloop.run(_run(store, stock, plan, triggers, logs))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         click.echo("interrupted; the cluster was removed", err=True)
         sys.exit(_INTERRUPTED)
     except ConfigError as error:

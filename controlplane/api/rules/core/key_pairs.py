@@ -22,12 +22,12 @@ def check_key_pair(certificates: bytes, key: bytes) -> str | None:
         return "tls: tls.key contains no private key in PEM format"
     try:
         public = x509.load_pem_x509_certificate(certificates).public_key()
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         return "x509: the certificate in tls.crt is malformed"
     if len(key) > _KEY_BYTES_MAX:
         return None
     try:
         private = load_pem_private_key(key, None, unsafe_skip_rsa_key_validation=True)
         return None if private.public_key() == public else "tls: the private key does not match the certificate"
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return "tls: the private key in tls.key is malformed or encrypted"

@@ -111,7 +111,7 @@ def _validate_annotations(node: Node, faults: FieldErrors) -> None:
 def _json_or_text(text: str) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

@@ -58,7 +58,7 @@ def _validate_toleration_text(text: str, path: str, faults: FieldErrors) -> None
     try:
         reader.read({"tolerations": json.loads(text)}, spec)
         is_readable = not reader.faults
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         is_readable = False
     if is_readable:
         validate_tolerations(spec.tolerations, f"{path}.{_TOLERATIONS}", faults)

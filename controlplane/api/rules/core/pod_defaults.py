@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -38,7 +38,6 @@ __all__ = [
     "unmerge_label_keys",
 ]  # fmt: skip
 
-MessageT = TypeVar("MessageT", bound=Message)
 
 #: Prefix of the volumes that the server adds to new pods (``admission.pod_account``).
 TOKEN_VOLUME: Final = "kube-api-access-"  # noqa: S105
@@ -161,7 +160,7 @@ def prepare_pod_update(new: core.Pod, old: core.Pod) -> None:
         keep_undefaulted(new, old, default_pod)
 
 
-def keep_undefaulted(new: MessageT, old: MessageT, default: Callable[[MessageT], None]) -> None:
+def keep_undefaulted[MessageT: Message](new: MessageT, old: MessageT, default: Callable[[MessageT], None]) -> None:
     """Undo in ``new`` the effects of ``default`` that an earlier release did not apply to the stored ``old``. Otherwise
     any update would change an immutable field of a pod, or start a rollout."""
     defaulted = type(old)()

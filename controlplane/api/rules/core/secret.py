@@ -53,7 +53,7 @@ def validate_secret(secret: Secret, faults: FieldErrors) -> None:
 def _check_json_object(text: bytes) -> str | None:
     try:
         value = json.loads(text.decode(errors="replace"), parse_constant=_refuse_constant)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "is not valid JSON"
     return None if value is None or isinstance(value, dict) else "must be a JSON object"
 

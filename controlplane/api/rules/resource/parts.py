@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
@@ -23,7 +23,6 @@ __all__ = [
     "validate_pool",
 ]
 
-ItemT = TypeVar("ItemT")
 
 #: The effects of a device's taint.
 EFFECTS: Final = ("NoExecute", "NoSchedule", "None")
@@ -35,7 +34,7 @@ _BINDING_CONDITIONS_MAX: Final = 4
 _IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
-def items_of(
+def items_of[ItemT](
     items: Sequence[ItemT],
     path: str,
     faults: FieldErrors,

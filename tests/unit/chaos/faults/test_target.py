@@ -72,7 +72,7 @@ async def test_only_faults_of_nodes_touch_pods_outside_the_target(
                 try:
                     victims = resolve(on.seen, selector, rand)
                     injection = fault.plan(on, victims, {"workload": workload} if workload else {}, rand)
-                except (ConfigError, ImpossibleError):
+                except ConfigError, ImpossibleError:
                     continue
                 hits_processes = injection.victims and set(injection.victims) <= set(on.local.names)
                 if hits_processes or fault.name in WITHOUT_PODS or (fault.target and not victims):

@@ -195,7 +195,7 @@ async def act(w: World, number: int, what: str) -> None:
                 found.metadata.finalizers.remove(HOLD)
             await w.api.update(found)
             return
-        except (ConflictError, NotFoundError):
+        except ConflictError, NotFoundError:
             continue  # the collector changed the object first
 
 

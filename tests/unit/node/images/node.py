@@ -40,11 +40,11 @@ class Neighbour:
     def __init__(self, store: ImageStore) -> None:
         self.store = store
 
-    async def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage, None]:
+    async def having(self, name: str, marks: Sequence[str]) -> AsyncGenerator[PeerImage]:
         if image := await PeerImage.find("n2", name, self, marks, "n1"):
             yield image
 
-    async def Image(self, request: ImageRequest, timeout: float) -> AsyncGenerator[ImageChunk, None]:
+    async def Image(self, request: ImageRequest, timeout: float) -> AsyncGenerator[ImageChunk]:
         try:
             async for data in self.store.read(request.name, request.digest, request.offset, "n1"):
                 yield ImageChunk(data=data)

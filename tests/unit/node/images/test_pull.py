@@ -276,7 +276,7 @@ async def test_a_pull_fails_each_time_with_the_same_message(node: Node, registry
 async def test_a_registry_that_sends_a_manifest_too_slowly_is_given_up(
     node: Node, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def endless() -> AsyncGenerator[bytes, None]:
+    async def endless() -> AsyncGenerator[bytes]:
         while True:
             yield b" "
             await asyncio.sleep(0.01)

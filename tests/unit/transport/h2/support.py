@@ -105,7 +105,7 @@ class Client:
             async with asyncio.timeout(10):
                 word, flags, stream_id = FRAME_HEAD.unpack(await self.reader.readexactly(HEAD_BYTES))
                 return word & 0xFF, flags, stream_id, await self.reader.readexactly(word >> 8)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return None
 
     async def until(self, kind: FrameKind, stream_id: int | None = None) -> tuple[int, bytes]:
