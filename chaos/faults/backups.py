@@ -37,7 +37,7 @@ async def _settings(cluster: TestCluster) -> BackupSettings:
     return await cluster.patiently(lambda: read_settings(cluster.client)) or BackupSettings()
 
 
-class Backups(Fault):
+class EnableBackups(Fault):
     """Backups are enabled."""
 
     name = "backups"
@@ -79,8 +79,8 @@ class BackupLoss(Fault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         active = [entry.injection.fault for entry in cluster.undo.entries]
-        if Backups.name not in active or active.count(self.name) > 1:
-            raise ConfigError(f"{self.name}: there is no location to lose; first use the action {Backups.name}")
+        if EnableBackups.name not in active or active.count(self.name) > 1:
+            raise ConfigError(f"{self.name}: there is no location to lose; first use the action {EnableBackups.name}")
         (_location(cluster) / _MARKER).rename(_location(cluster) / _HIDDEN)
         return {}
 
@@ -123,4 +123,4 @@ class NoArchive(Fault):
         await restart(cluster, undo.args["name"], lambda: None, keep_leader=False)
 
 
-FAULTS: Final[tuple[Fault, ...]] = (Backups(), BackupLoss(), NoArchive())
+FAULTS: Final[tuple[Fault, ...]] = (EnableBackups(), BackupLoss(), NoArchive())
