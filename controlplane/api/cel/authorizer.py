@@ -62,7 +62,7 @@ class AuthorizerCheck:
 
 
 #: Evaluates the expressions for a request. The arguments are the variables of the authorizer and the budget.
-Judge = Callable[[dict[str, Any], Steps], Found]
+type Judge[Found] = Callable[[dict[str, Any], Steps], Found]
 
 
 async def with_answers[Found](judge: Judge[Found], user: UserInfo, about: Attributes, why: Why, steps: Steps) -> Found:
