@@ -239,11 +239,9 @@ class _Headers:
         self.tell, self.seek, self.close = file.tell, file.seek, lambda: None
 
     def read(self, size: int) -> bytes:
-        if not 0 <= size <= _JSON_BYTES_MAX:
-            raise ArchiveError("it has a header of more than 4 MiB")
-        self._left -= size
-        if self._left < 0:
+        if not 0 <= size <= self._left:
             raise ArchiveError(f"it has headers of more than {_ALL_HEADER_BYTES_MAX >> 20} MiB")
+        self._left -= size
         return self._file.read(size)
 
 

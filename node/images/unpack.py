@@ -17,8 +17,8 @@ import hashlib
 import os
 import stat
 import tarfile
-from collections.abc import Callable, Collection, Iterable
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -132,6 +132,17 @@ class _Layer:
         self.room = room
         self._hash = hashlib.sha256()
         self._at = 0
+        #: The bytes that ``tarfile`` may still read for the headers of an entry. None while it reads a file's content.
+        self._header_bytes_left: int | None = None
+
+    @contextmanager
+    def limiting_headers(self) -> Iterator[None]:
+        """Limit the reads in this block together, because ``tarfile`` reads a long header in pieces."""
+        self._header_bytes_left = _HEADER_BYTES_MAX
+        try:
+            yield
+        finally:
+            self._header_bytes_left = None
 
     def tell(self) -> int:
         return self._at
@@ -139,12 +150,17 @@ class _Layer:
     def seek(self, offset: int) -> None:
         if offset < self._at:
             raise ValueError("an entry points to an earlier position")
-        while self._at < offset and self.read(min(offset - self._at, _CHUNK_BYTES)):
+        while self._at < offset and self._read_blocks(min(offset - self._at, _CHUNK_BYTES)):
             pass
 
     def read(self, size: int) -> bytes:
-        if not 0 <= size <= _HEADER_BYTES_MAX:
-            raise ValueError("a header has more than 1 MiB")
+        if self._header_bytes_left is not None:
+            if not 0 <= size <= self._header_bytes_left:
+                raise ValueError("the headers of a file have more than 1 MiB")
+            self._header_bytes_left -= size
+        return self._read_blocks(size)
+
+    def _read_blocks(self, size: int) -> bytes:
         data = self.read_content(size)
         if not data:  # umoci writes tars that end within a block, which ``tarfile`` does not accept
             data = bytes(min(size, -self._at % tarfile.BLOCKSIZE))
@@ -187,13 +203,18 @@ class _Tree:
     def add(self, layer: _Layer) -> None:
         self._new = {self._root}
         try:
-            archive = tarfile.TarFile(fileobj=layer)  # type: ignore[arg-type]
+            with layer.limiting_headers():
+                archive = tarfile.TarFile(fileobj=layer)  # type: ignore[arg-type]
         except tarfile.ReadError:
             if layer.tell():
                 raise
             return  # builders write layers of zero bytes for steps that change no file
         with archive:
-            while (entry := archive.next()) is not None:
+            while True:
+                with layer.limiting_headers():
+                    entry = archive.next()
+                if entry is None:
+                    return
                 archive.members.clear()  # type: ignore[attr-defined]
                 # Remove global headers, which apply to all later files: layers do not need them, and they would fill
                 # the memory.

@@ -152,6 +152,7 @@ def backwards() -> bytes:
         (tar({"a": bytes(5000)})[:3000], "damaged or still being written"),
         (tar({"a": bytes(5000)})[:5500], "ends within a file"),
         (long_header(), "more than 1 MiB"),
+        (tarfile.TarInfo("first").tobuf() + long_header(), "more than 1 MiB"),
         (backwards(), "damaged"),
         (b"x" * 1024, "damaged"),
     ],
