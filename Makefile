@@ -156,8 +156,7 @@ chaos: setup ## Run the standard chaos experiments; about 10 minutes
 ## SEED=N                  repeat the faults of an earlier run
 ## PROMETHEUS=1            also judge the alerts and metrics
 ## RULES="FILE ..."        the same, with your own rules
-	@$(BIN)/qd chaos all $(CHAOS_UP) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(foreach name,$(ONLY),--only $(name)) \
-	  $(if $(filter-out 0 off no,$(PROMETHEUS)),--prometheus) $(RULES:%=--rules %)
+	@$(BIN)/qd chaos all $(CHAOS_UP) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(ONLY:%=--only %) $(if $(filter-out 0 off no,$(PROMETHEUS)),--prometheus) $(RULES:%=--rules %)
 
 soak: setup ## Inject random faults until a check fails; takes SEED too
 ## HOURS=1                 the longest duration

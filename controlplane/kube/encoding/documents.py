@@ -266,7 +266,7 @@ class _SettingsLoader(_Loader):
     So a zone can be named ``no``, and a number with a leading zero is refused where a number is required.
     """
 
-    yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
+    yaml_implicit_resolvers: dict[str | None, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
 
 
 for _tag, _pattern, _first in (

@@ -93,7 +93,7 @@ def test_a_pod_that_is_removed_during_the_search_is_left_out(tmp_path: Path, mon
     scandir = os.scandir
 
     def remove_first(path):
-        if str(path).endswith("containers"):
+        if Path(path).name == "containers":
             folder.rmdir()
         return scandir(path)
 

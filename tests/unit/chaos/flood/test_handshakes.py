@@ -10,8 +10,8 @@ from chaos.flood.clients import Crowd
 from chaos.flood.generators import GeneratorOrder
 from tests.fakes.pki import TestPki
 
-#: The extension supported_groups (10) of a ClientHello, with a list that has only P-256 (23).
-ONLY_P256 = bytes.fromhex("000a 0004 0002 0017")
+#: The extension supported_groups (10) of a ClientHello, with a list that has only X25519 (29).
+ONLY_X25519 = bytes.fromhex("000a 0004 0002 001d")
 
 
 def test_a_crowd_offers_one_fast_curve_whatever_the_machine_prefers(tmp_path):
@@ -20,4 +20,4 @@ def test_a_crowd_offers_one_fast_curve_whatever_the_machine_prefers(tmp_path):
     hello = ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
         crowd.tls.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="localhost").do_handshake()
-    assert ONLY_P256 in hello.read()
+    assert ONLY_X25519 in hello.read()
