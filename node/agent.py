@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate, mark_duplicate
 from controlplane.base.errors import ConfigError
@@ -613,7 +613,7 @@ class Agent:
 
 
 async def _never_ends(task: asyncio.Task[None]) -> None:
-    await asyncio.shield(task)
+    await shielded(task)
 
 
 def _resolved(host: str) -> str:

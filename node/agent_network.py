@@ -16,6 +16,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
@@ -378,7 +379,7 @@ class AgentNetwork:
         return self._proxy is not None and self._proxy.works_alone
 
     async def _fail_with_view(self) -> None:
-        await (asyncio.Event().wait() if self._following is None else asyncio.shield(self._following))
+        await (asyncio.Event().wait() if self._following is None else shielded(self._following))
 
     async def _take_over(self) -> None:
         """Remove what has served in place of this agent, once this agent serves. Then wait until cancelled."""

@@ -22,6 +22,7 @@ from chaos.cluster.selectors import ObservedCluster
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import UndoList
 from chaos.cluster.workloads import TargetPods, pods_wanted, read_workload
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
@@ -193,7 +194,7 @@ async def run_in_thread[**P, T](function: Callable[P, T], *args: P.args, **kwarg
     undone while it is still being injected. The event loop stays free for the load."""
     work = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
     try:
-        return await asyncio.shield(work)
+        return await shielded(work)
     except asyncio.CancelledError:
         while not work.done():  # a thread cannot be cancelled, so this waits even if the caller is cancelled again
             with contextlib.suppress(asyncio.CancelledError):
@@ -214,7 +215,7 @@ async def await_to_end[T](work: Coroutine[Any, Any, T]) -> T:
         raise asyncio.CancelledError
     task = asyncio.create_task(work)
     try:
-        return await asyncio.shield(task)
+        return await shielded(task)
     except asyncio.CancelledError as cancelled:
         try:
             if me is None or me.cancelling() == 1:

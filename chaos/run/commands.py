@@ -13,7 +13,7 @@ from typing import Final
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import DeviationError, FaultError
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import write_kubeconfig
 
@@ -87,7 +87,7 @@ async def run_command(words: Sequence[str], timeout_s: float, environment: Mappi
         )
     )
     try:
-        transport, output = await asyncio.shield(starting)  # a cancelled start would kill only the first process
+        transport, output = await shielded(starting)  # a cancelled start would kill only the first process
     except asyncio.CancelledError:
         with keep_cancellation():
             await _kill_group(*await starting)

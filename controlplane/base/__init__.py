@@ -4,7 +4,7 @@ Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every mo
 the times of all failure detectors, and ``patience`` the rule by which they grow while a party is slow.
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
-  ``failpoints``, ``stderr_copy``, ``log_files``, ``capacity``; other systems than Linux: ``system``.
+  ``failpoints``, ``stderr_copy``, ``log_files``, ``capacity``; Linux: ``kernel``; other systems: ``system``.
 - Earlier releases, and which of them may run beside this one: ``releases``.
 - Sharing the event loop: ``cooperative``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
   ``long_steps``, ``work_marks``; ending tasks: ``cancellation``; retries: ``backoff``.

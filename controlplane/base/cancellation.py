@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar
 
 from controlplane.base.errors import StatusError
 
-__all__ = ["TaskGroup", "despite_cancellation", "keep_cancellation", "shared_task"]
+__all__ = ["TaskGroup", "despite_cancellation", "keep_cancellation", "shared_task", "shielded"]
 
 log = logging.getLogger("quarterdeck.cancellation")
 
@@ -34,6 +34,25 @@ async def despite_cancellation(work: Awaitable[object]) -> None:
     if cancellation is not None:
         raise cancellation from task.exception()
     task.result()
+
+
+async def shielded[T](work: Awaitable[T]) -> T:
+    """Return the result of work that continues if the caller is cancelled.
+
+    ``asyncio.shield`` logs a later failure of the work as a bug, even if it is an ordinary refusal, or other callers
+    receive it.
+    """
+    future = asyncio.ensure_future(work)
+    if not future.done():
+        future.remove_done_callback(_note_failure)
+        future.add_done_callback(_note_failure)
+        await asyncio.wait([future])
+    return future.result()
+
+
+def _note_failure(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled() and (error := future.exception()) is not None:
+        log.debug("event=shielded_work_failed error=%r", error)
 
 
 def keep_cancellation(pending: BaseException | None = None) -> _Guard:
@@ -82,7 +101,7 @@ def _cancel_requests() -> int:
 
 
 def shared_task[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Start a request that several callers await through ``asyncio.shield``. If they are all cancelled, nobody needs
+    """Start a request that several callers await through :func:`shielded`. If they are all cancelled, nobody needs
     its refusal, which asyncio would log as a bug."""
 
     def ended(task: asyncio.Task[T]) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Metric, generate_latest
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import SystemClock
 from controlplane.base.cooperative import CooperativeLoop
 
@@ -54,7 +55,7 @@ class SharedRendering:
         done, _ = await asyncio.wait({task := self._next}, timeout=patience_s)
         if not done and task.get_loop().time() - self._latest_s <= _AGE_S_MAX:
             return self._latest
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def stop(self) -> None:
         """Cancel the renderings that have not ended."""

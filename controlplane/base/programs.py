@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from typing import BinaryIO, Final
 
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
+from controlplane.base.kernel import memfd_create
 
 __all__ = ["run_program"]
 
@@ -37,16 +39,16 @@ async def run_program(
         process = subprocess.Popen(command, env=env, stdin=given, stdout=subprocess.DEVNULL, stderr=errors)  # noqa: ASYNC220
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
         try:
-            code = await asyncio.shield(ended)
+            code = await shielded(ended)
         finally:
             process.kill()
             with keep_cancellation():
-                await asyncio.shield(ended)
+                await shielded(ended)
         errors.seek(0)
         return code, errors.read(_ERRORS_BYTES_MAX).decode(errors="replace").strip()
 
 
 def _memory_file() -> BinaryIO:
-    if not hasattr(os, "memfd_create"):
+    if sys.platform != "linux":
         return tempfile.TemporaryFile()
-    return os.fdopen(os.memfd_create("program"), "w+b")
+    return os.fdopen(memfd_create("program"), "w+b")

@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
 
 __all__ = ["TetheredProgram", "tethered"]
 
@@ -59,7 +59,7 @@ class TetheredProgram:
         """Discard the rest of the output, and return the exit code."""
         while await self.output.read(1 << 20):
             pass
-        await asyncio.shield(self._reading)
+        await shielded(self._reading)
         return await asyncio.to_thread(self._process.wait)  # it has closed its output, so it ends in a moment
 
 
@@ -105,4 +105,4 @@ async def tethered(
             _endings.add(ending)
             ending.add_done_callback(_endings.discard)
             with keep_cancellation():
-                await asyncio.shield(ending)
+                await shielded(ending)

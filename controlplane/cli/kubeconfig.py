@@ -9,6 +9,7 @@ import base64
 import http.client
 import os
 import re
+import sys
 import tempfile
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from urllib.parse import urlsplit
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.kernel import memfd_create
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate, split_certificates
 from controlplane.kube.encoding.config_file import Section, read_settings
@@ -212,8 +214,8 @@ def _is_quarterdeck(endpoint: str, tls: TlsFiles | None) -> bool:
 def _private_file(data: bytes) -> Path:
     """Put data into a file, because Python's TLS reads keys only from files. On Linux, the file is in the memory of
     this process. Elsewhere, the end of the command deletes it."""
-    if hasattr(os, "memfd_create"):
-        path = Path(f"/proc/self/fd/{os.memfd_create('kubeconfig')}")
+    if sys.platform == "linux":
+        path = Path(f"/proc/self/fd/{memfd_create('kubeconfig')}")
     else:
         path = Path(click.get_current_context().find_root().with_resource(tempfile.TemporaryDirectory()), "pem")
     path.write_bytes(data)

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import grpc
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.failure_timings import REPLICA_SILENT_S
@@ -234,7 +235,7 @@ class EndpointPool:
             own = asyncio.create_task(self._ping(endpoint))
             try:
                 with suppress(TimeoutError):
-                    await within(clock, limit_s, asyncio.shield(own))
+                    await within(clock, limit_s, shielded(own))
                 if not own.done() and len(self._endpoints) == 1:
                     self._patience.missed(limit_s, clock.monotonic())
                     if self.channel(endpoint).get_state() is grpc.ChannelConnectivity.READY:

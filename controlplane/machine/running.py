@@ -32,6 +32,7 @@ from controlplane.base import identity
 from controlplane.base.clock import Clock, SystemClock, until_tick_s, wait_event
 from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.kernel import pidfd_open
 from controlplane.base.listener import bind_http
 from controlplane.base.log_files import rotate
 from controlplane.base.options import split_address
@@ -436,8 +437,8 @@ class MachineProcesses:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         with ExitStack() as stack:
             if _child_runs(self._pids.get(AGENT)):
-                with suppress(OSError, AttributeError):  # without pidfd_open, the next look notices the end
-                    descriptor = os.pidfd_open(self._pids[AGENT])
+                with suppress(OSError):  # the next look then notices the end
+                    descriptor = pidfd_open(self._pids[AGENT])
                     stack.callback(os.close, descriptor)
                     loop.add_reader(descriptor, ended.set)
                     stack.callback(loop.remove_reader, descriptor)

@@ -13,12 +13,14 @@ import json
 import os
 import re
 import ssl
+import sys
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.kernel import memfd_create
 from controlplane.base.restic_location import AUTHORITIES, endpoint_in, ignores_endpoints, region_in
 from controlplane.base.text import read_text
 
@@ -184,11 +186,11 @@ def s3_defaults(url: str, environment: Mapping[str, str]) -> dict[str, Any]:
 @functools.cache
 def _memory_file(text: str) -> str:
     """Return the path of a file that lasts as long as this process. botocore takes certificates only from a path."""
-    if not hasattr(os, "memfd_create"):  # certificates are no secret, so the file may stay until the system cleans up
+    if sys.platform != "linux":  # certificates are no secret, so the file may stay until the system cleans up
         with tempfile.NamedTemporaryFile("w", prefix="quarterdeck-", suffix=".pem", delete=False) as named:
             named.write(text)
         return named.name
-    descriptor = os.memfd_create("authorities")
+    descriptor = memfd_create("authorities")
     with open(descriptor, "w", closefd=False) as file:
         file.write(text)
     return f"/proc/self/fd/{descriptor}"

@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StorageError
 from controlplane.raft.snapshots import SnapshotInfo
@@ -158,7 +159,7 @@ class Worker:
         self._jobs.put(work)
         try:
             async with asyncio.timeout(patience_s):
-                return await asyncio.shield(done)
+                return await shielded(done)
         except TimeoutError:
             self._given_up = done  # type: ignore[assignment] # only its end matters
             done.add_done_callback(lambda ended: ended.exception())

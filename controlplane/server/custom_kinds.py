@@ -17,7 +17,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.storage import name_in_key, prefix_end, prefix_of
-from controlplane.base.cancellation import shared_task
+from controlplane.base.cancellation import shared_task, shielded
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.long_steps import works_on
 from controlplane.client.informer import version_of
@@ -73,7 +73,7 @@ class CustomKinds:
             await asyncio.wait({self._refreshing})
         if self._refreshing is None:
             self._refreshing = shared_task(self._look())
-        await asyncio.shield(self._refreshing)
+        await shielded(self._refreshing)
 
     async def _is_current(self) -> bool:
         if self._kv is None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import grpc
 
 from controlplane.api.nodes.sessions import Sessions
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import StatusError
 from controlplane.base.open_streams import OpenStreams
@@ -145,7 +146,7 @@ class ReplicaDrain:
         if isinstance(self._server, H2Server):
             await self._server.send_away()
         else:
-            await asyncio.shield(self._server.stop(float(24 * 3600)))  # the replica's stop ends this sooner
+            await shielded(self._server.stop(float(24 * 3600)))  # the replica's stop ends this sooner
 
     @staticmethod
     async def _within(limit_s: float, work: Awaitable[object]) -> None:

@@ -28,7 +28,7 @@ from controlplane.api.stored.encryption_at_rest import (
 )
 from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.storage import REGISTRY, prefix_end
-from controlplane.base.cancellation import shared_task
+from controlplane.base.cancellation import shared_task, shielded
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, ConfigError, StatusError
@@ -137,7 +137,7 @@ class KeyCheck:
     async def _shared_check(self) -> str:
         if self._checking is None or self._checking.done():
             self._checking = shared_task(self._check())
-        return await asyncio.shield(self._checking)
+        return await shielded(self._checking)
 
     async def _check(self) -> str:
         """Return why this replica must not start; empty if it may."""

@@ -37,7 +37,7 @@ from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.listing import Page
 from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, EXIT_STALLED, MARK_BYTES, read_mark
 from controlplane.client.socket_client import encode_error
@@ -215,7 +215,7 @@ class ManagerProcess(ManagerLink):
                 self._last_failure.note("its process was blocked, suspended or in an endless loop")
                 self._note_end(read_mark(memory))
             with keep_cancellation():
-                code = await asyncio.shield(asyncio.to_thread(process.wait))
+                code = await shielded(asyncio.to_thread(process.wait))
             reason = _reason(code, hangs=hangs, out_of_memory=_out_of_memory_kills() > killed_before)
             if not hangs:  # set this only now, because the leader then asks for the object
                 if reason == "stalled" or (self.appointment and reason != "killed"):

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.extensions.admission_match import GROUP, Webhook, webhook_of, webhooks_of
-from controlplane.base.cancellation import shared_task
+from controlplane.base.cancellation import shared_task, shielded
 from controlplane.client.interface import ApiClient
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.kinds import KindInfo
@@ -54,7 +54,7 @@ class WebhookConfigurations:
         """List the configurations. Concurrent writes share one list, and continue when it is complete."""
         if self._looking is None:
             self._looking = shared_task(self._list())
-        await asyncio.shield(self._looking)
+        await shielded(self._looking)
 
     async def _list(self) -> None:
         try:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
-from controlplane.base.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.cancellation import TaskGroup, keep_cancellation, shielded
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.text import printable
@@ -435,7 +435,7 @@ class Puller:
         to a closed file."""
         doing = asyncio.get_running_loop().run_in_executor(self._threads, partial(work, *args, **kwargs))
         try:
-            return await asyncio.shield(doing)
+            return await shielded(doing)
         except asyncio.CancelledError:
             await asyncio.wait((doing,))
             doing.exception()  # otherwise asyncio logs the exception

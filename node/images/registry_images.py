@@ -9,6 +9,7 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.archive import ArchivedImage, ArchiveError
@@ -230,7 +231,7 @@ class RegistryImages[ImageT]:
             pull = self._puller.pull(full, secrets, with_peers=with_peers)
             task = self._pulls[wanted] = asyncio.get_running_loop().create_task(pull)
             task.add_done_callback(lambda done: self._ended(wanted, done))
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     def _ended(self, wanted: _Wanted, task: asyncio.Task[int]) -> None:
         del self._pulls[wanted]

@@ -27,6 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.directories import remove_tree
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
@@ -360,7 +361,7 @@ class ImageStore:
     async def _shared(self, key: str, work: Callable[[], Any]) -> Any:
         """Run ``work`` in a thread. Concurrent callers with the same key share one run, which continues if a caller is
         cancelled."""
-        return await asyncio.shield(self._share(key, work))
+        return await shielded(self._share(key, work))
 
     def _share(self, key: str, work: Callable[[], Any]) -> asyncio.Task[Any]:
         task = self._running.get(key)

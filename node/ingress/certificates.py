@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.kernel import memfd_create
 from controlplane.base.pki import Authority
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiError, NotFoundError
@@ -24,7 +25,6 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.views.contents import INGRESS_SECRETS, CarriedKey
 from controlplane.views.topics import Topic
 from node.ingress.routes import IngressRoutes, TlsSecret
-from node.runtime.kernel import memfd_create
 
 __all__ = ["IngressCertificates", "ReadSecret"]
 

@@ -10,5 +10,5 @@
 - Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``, ``pod_sockets``.
 - Limits: ``run_limits``, ``control_groups``, ``priorities``, ``memory``, ``available_memory``.
 - Output: ``logs``, ``log_times``, ``log_watcher``. ``pod_logs`` keeps the directories for log collectors.
-- Linux: ``procs``, ``signals``, ``kernel``.
+- Linux: ``procs``, ``signals``.
 """

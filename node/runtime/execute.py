@@ -22,9 +22,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import kernel
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
-from node.runtime import control_groups, kernel, procs
+from node.runtime import control_groups, procs
 from node.runtime.base import STDERR, STDOUT, ContainerRuntimeError, ExecResult, ExecTimeoutError
 
 __all__ = ["CommandPlace", "ProcessCommand", "resize", "run_command", "sweep", "write_all"]

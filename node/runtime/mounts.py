@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import subordinate_ids, user_namespaces
-from node.runtime import kernel, procs
+from controlplane.base import kernel, subordinate_ids, user_namespaces
+from node.runtime import procs
 from node.runtime.base import Mount
 from node.runtime.helper.spec import RECURSIVE, TERMINAL
 from node.runtime.pod_namespaces import SharedNamespaces

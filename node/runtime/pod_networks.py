@@ -20,12 +20,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import low_ports, subordinate_ids
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base import kernel, low_ports, subordinate_ids
+from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.network.policy_gate import FOLDER_VARIABLE, policy_folder
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout, read_json, write_json
-from node.runtime import kernel, procs
+from node.runtime import procs
 from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerRuntimeError, Tell
 from node.runtime.mounts import python_environment
 from node.runtime.procs import ProcessIdentity
@@ -119,7 +119,7 @@ class PodNetworks:
         """
         if self._trial is None or (self._trial.done() and self.why_none):
             self._trial = asyncio.get_running_loop().create_task(self._try(kind))
-        return await asyncio.shield(self._trial)
+        return await shielded(self._trial)
 
     async def _try(self, kind: str) -> str:
         try:

@@ -26,7 +26,8 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from controlplane.base import user_namespaces
+from controlplane.base import kernel, user_namespaces
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.process import version
@@ -37,7 +38,7 @@ from node.images.store import ImageStore
 from node.layout import Layout, read_json
 from node.rules.environment import secrets_of
 from node.rules.resize import ContainerSize
-from node.runtime import control_groups, host_files, kernel, logs, memory, procs
+from node.runtime import control_groups, host_files, logs, memory, procs
 from node.runtime.base import (
     HOST_IMAGE,
     MESSAGE_MAX,
@@ -473,7 +474,7 @@ class ProcessRuntime:
         if run.config is None or run.starting is not None:
             raise ContainerRuntimeError("RunContainerError", f"container {container_id} was started before")
         run.starting = asyncio.get_running_loop().create_task(self._start(run, run.config))
-        await asyncio.shield(run.starting)  # if the caller is cancelled, the process must still get its record
+        await shielded(run.starting)  # if the caller is cancelled, the process must still get its record
         return run.record.info
 
     async def _start(self, run: ContainerRun, config: ContainerConfig) -> None:
@@ -542,7 +543,7 @@ class ProcessRuntime:
 
     async def _found_namespaces(self) -> MountNamespaces | None:
         assert self._namespaces is not None, "not started"
-        return await asyncio.shield(self._namespaces)  # if the caller is cancelled, the search continues for other pods
+        return await shielded(self._namespaces)  # if the caller is cancelled, the search continues for other pods
 
     async def stop_container(self, container_id: str, grace_s: float) -> None:
         run = self._run(container_id)

@@ -25,6 +25,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import shielded
 from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.plan import POD_LINKS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -146,13 +147,13 @@ class RoutedNetworks:
     async def _works(self) -> bool:
         if self._trial is None:
             self._trial = in_new_thread(_supports_veth)
-        return await asyncio.shield(self._trial)
+        return await shielded(self._trial)
 
     async def _add(self, config: SandboxConfig, routing: Routing) -> None:
         sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}
         creation = in_new_thread(lambda: self._create(config.uid, IPv4Address(config.ip), routing, sysctls))
         try:
-            await asyncio.shield(creation)
+            await shielded(creation)
         except (NetworkError, OSError) as error:
             raise ContainerRuntimeError(NO_SANDBOX, f"network of the pod: {error}") from error
         finally:  # after a cancellation, `remove` must find the network

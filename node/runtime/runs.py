@@ -6,7 +6,8 @@ import asyncio
 import dataclasses
 from typing import Any
 
-from node.runtime import kernel, procs
+from controlplane.base import kernel
+from node.runtime import procs
 from node.runtime.base import ContainerConfig
 from node.runtime.execute import ProcessCommand
 from node.runtime.mounts import ImageRoot, Privileges

@@ -15,6 +15,7 @@ from typing import Final
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.exposition import SharedRendering, metrics_text
@@ -127,7 +128,7 @@ class HttpsApi:
                         headers={"Retry-After": "1"},
                     )
                 self._reviewing[access] = asyncio.create_task(self._review(access))
-            if (refusal := await asyncio.shield(self._reviewing[access])) is not None:
+            if (refusal := await shielded(self._reviewing[access])) is not None:
                 return web.Response(status=refusal[0], text=f"{refusal[1]}\n")
         return await handler(request)
 

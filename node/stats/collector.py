@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
 from node.kubelet.consumption import has_ended
 from node.kubelet.pods import NodePods
@@ -47,7 +48,7 @@ class Shared[T]:
         """Return the result, or raise the exception of the work. A caller that is cancelled does not end the work."""
         if self._task is None or (self._task.done() and self._clock.monotonic() >= self._kept_until_s):
             self._task = asyncio.create_task(self._run())
-        return await asyncio.shield(self._task)
+        return await shielded(self._task)
 
     async def stop(self) -> None:
         """Cancel the work."""

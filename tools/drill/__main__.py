@@ -22,6 +22,7 @@ import click
 from rich.console import Console
 
 from chaos.tracebacks import LogReader, summary, unexpected_errors
+from controlplane.base.cancellation import shielded
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.etcd import snapshot_program
 from tools.bench.peers import OURS, PEER
@@ -141,7 +142,7 @@ async def _with_data(rows: list[DrillRow], logs: LogReader, names: Sequence[str]
             finally:
                 stopping = asyncio.create_task(drills.down())
                 try:
-                    await asyncio.shield(stopping)
+                    await shielded(stopping)
                 finally:
                     await stopping  # after a signal, the machines must still stop before their folder is deleted
 

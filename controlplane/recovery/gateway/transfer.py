@@ -17,7 +17,7 @@ from http import HTTPStatus
 from typing import Final, TypeVar
 
 from controlplane.api.nodes.agents import Agents
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StorageError
 from controlplane.base.limits import MIB
@@ -201,7 +201,7 @@ class VolumeTransfer:
 
     async def _parts_of(self, answer: asyncio.Future[RepositoryAnswer]) -> AsyncIterator[RepositoryAnswer]:
         yield RepositoryAnswer(grant=self.grant)
-        whole = await asyncio.shield(answer)
+        whole = await shielded(answer)
         data = whole.data
         for start in range(0, len(data), _PART_BYTES):
             yield RepositoryAnswer(data=data[start : start + _PART_BYTES])

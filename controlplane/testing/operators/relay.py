@@ -17,6 +17,7 @@ from aiohttp import web
 from multidict import CIMultiDict, MultiDict
 from yarl import URL
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import run_until_first
 from controlplane.base.http_forwarding import RawResponse, end_to_end, splice, take_connection, wants_upgrade
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
@@ -157,7 +158,7 @@ class OperatorRelay:
         task = asyncio.create_task(self._exchange(request, relayed))
         self._exchanges.add(task)
         task.add_done_callback(self._exchanges.discard)
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def _exchange(self, request: web.Request, relayed: RelayedRequest) -> web.StreamResponse:
         response = await self.intercept(relayed)

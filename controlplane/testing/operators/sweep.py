@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.alternatives import AlternativeSteps, alternative_to
@@ -212,7 +212,7 @@ class OperatorSweep:
         ][:_LOOKOUTS_MAX]
         controls = [self._control(one, step, lingers=True) for one, step in steps]
         for (learned, step), control in zip(steps, controls, strict=True):
-            run = await asyncio.shield(control)
+            run = await shielded(control)
             is_overlooked = self.result.quiet_s < run.longest_pause_s <= _PAUSE_S_MAX and run.last_step == step
             if is_overlooked and (state := run.states[step]) and learned.right.discrepancies(step, state, None, ()):
                 return run.longest_pause_s
@@ -379,11 +379,11 @@ class OperatorSweep:
                 break
         else:
             return TrialStatus.NOT_REPEATED
-        unfaulted = await asyncio.shield(control)
+        unfaulted = await shielded(control)
         if unfaulted.last_step < step:  # one bad run must not hide every finding at this step
             if learned.controls.get((step, lingers)) is control:
                 del learned.controls[step, lingers]
-            unfaulted = await asyncio.shield(self._control(learned, step, lingers=lingers))
+            unfaulted = await shielded(self._control(learned, step, lingers=lingers))
         if unfaulted.last_step < step:
             why = unfaulted.error or "it has gone wrong in an earlier step"
             self._note(f"The trial {point} went wrong twice, but the run without its fault has failed: {why}")
@@ -413,7 +413,7 @@ class OperatorSweep:
         """Run, without a fault, the other steps that the operator may have seen because of a fault."""
         if (alternative := alternative_to(learned.scenario, point, step)) is None:
             return []
-        record = await asyncio.shield(self._begin_alternative(learned, alternative, **hooks))
+        record = await shielded(self._begin_alternative(learned, alternative, **hooks))
         if record.error and not record.step_refused:  # a user cannot take steps that the API refuses
             self._note(f"The trial {point} was not compared with the steps that the operator saw: {record.error}")
         return [alternative.aligned(record)]

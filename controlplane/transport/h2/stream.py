@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from struct import Struct
 from typing import Any, Final
 
+from controlplane.base.cancellation import shielded
 from controlplane.transport.h2.frames import (
     END_HEADERS,
     END_STREAM,
@@ -471,7 +472,7 @@ class Stream:
         while self.queued > SEND_AHEAD_BYTES and not self.closed:
             if self._writer is None:
                 self._writer = asyncio.get_running_loop().create_future()
-            await asyncio.shield(self._writer)
+            await shielded(self._writer)
         if self.closed:
             raise asyncio.CancelledError
 

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeVar
 import grpc
 import psutil
 
+from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
@@ -239,7 +240,7 @@ class CriRuntime:
         changes = self._changes.setdefault(uid, set())
         changes.add(task)
         task.add_done_callback(changes.discard)
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def _changed(self, uid: str) -> None:
         """Return when no call that changes the pod is in progress."""

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from controlplane.base.cancellation import TaskGroup, keep_cancellation, shared_task
+from controlplane.base.cancellation import TaskGroup, keep_cancellation, shared_task, shielded
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.fenced import NotLeadingError
@@ -172,3 +172,17 @@ async def test_a_shared_task_without_callers_logs_a_bug_but_no_refusal(caplog, e
     await asyncio.wait({shared_task(fail())})
     await asyncio.sleep(0)
     assert bool(caplog.records) == is_logged
+
+
+async def test_shielded_work_outlives_its_caller_and_its_refusal_is_no_bug(caplog: pytest.LogCaptureFixture) -> None:
+    work = asyncio.get_running_loop().create_future()
+    leaving = asyncio.create_task(shielded(work))
+    staying = asyncio.create_task(shielded(work))
+    await settle()
+    leaving.cancel()
+    await settle()
+    work.set_exception(StatusError(Code.UNAVAILABLE, "no leader"))
+    with pytest.raises(StatusError, match="no leader"):
+        await staying
+    assert leaving.cancelled()
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]

@@ -69,7 +69,7 @@ def test_preallocation_is_unsupported_without_fallocate(tmp_path, monkeypatch):
 
 
 async def test_a_program_runs_without_files_in_memory(monkeypatch):
-    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr("sys.platform", "darwin")
     assert await run_program(["sh", "-c", "cat >&2"], stdin=b"text") == (0, "text")
 
 

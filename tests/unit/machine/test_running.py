@@ -219,7 +219,6 @@ async def test_a_replica_that_ends_again_and_again_does_not_take_the_pods_with_i
         watching.cancel()
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this Python has no pidfd_open")
 async def test_a_killed_agent_is_restarted_and_announced_before_the_next_look(tmp_path: Path, monkeypatch) -> None:
     sent, clock = asyncio.Queue(), ManualClock(wall_ms=SystemClock().wall_ms())
     monkeypatch.setattr("controlplane.machine.agent_restart._send", lambda message, *_: sent.put(message.restart))

@@ -142,6 +142,8 @@ class LongLog(FakeLog):
         return LogTail(1, tuple((one.index, 1, one.batch) for one in self.life.entries[after - 1 :][:entries_max]))
 
     def note(self, index):
+        if index > self.life.index:
+            return None
         entry = self.life.entries[index - 2]
         return AppliedEntryNote(entry.applied_at_ms, entry.revision, entry.state_hash)
 

@@ -82,6 +82,6 @@ def test_qd_get_loads_neither_raft_nor_the_api_server() -> None:
 
 def test_the_container_helper_does_not_load_the_control_plane() -> None:
     command = [sys.executable, "-ISX", "importtime", mount_helper.__file__]  # it fails after its imports
-    loaded = set(subprocess.run(command, capture_output=True, text=True, check=False).stderr.split())
-    assert "node.runtime.helper.main" in loaded
+    words = subprocess.run(command, capture_output=True, text=True, check=False).stderr.split()
+    loaded = set(words[: words.index("node.runtime.helper.main")])  # the traceback imports more
     assert not loaded.intersection(("controlplane", "typing", "re"))

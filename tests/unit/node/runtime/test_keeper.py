@@ -12,9 +12,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from controlplane.base import kernel
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from node.runtime import keeper_link, kernel
+from node.runtime import keeper_link
 from node.runtime.base import ContainerConfig, ContainerState, CreateError
 from node.runtime.process import ProcessRuntime
 from node.runtime.procs import MARKER

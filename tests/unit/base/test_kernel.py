@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from node.runtime import kernel
+from controlplane.base import kernel
 
 
 @pytest.fixture(params=["as it is", "without them"], autouse=True)
