@@ -111,6 +111,8 @@ class Archiver:
         self._clock = clock
         self._delay = AttemptDelay(clock)
         self._position: _Position | None = None
+        #: Whether the log was found to continue at the position, and the archive to have a snapshot.
+        self._has_taken_over = False
         self._backoff = Backoff(base_s=_RETRY_MIN_S, cap_s=_RETRY_MAX_S)
         #: The last entry from before this replica began to archive. None: it does not archive at present.
         self._inherited_index: int | None = None
@@ -131,7 +133,7 @@ class Archiver:
             return math.inf
         now_ms = self._clock.wall_ms()
         position = self._position
-        if position is not None and position.index >= self._inherited_index:
+        if self._has_taken_over and position is not None and position.index >= self._inherited_index:
             if (note := self._note(position.index + 1)) is not None:
                 self._complete_ms = note.applied_at_ms
             elif position.index >= self._reader.durable_index:
@@ -154,12 +156,12 @@ class Archiver:
         if self._is_shared and not self._reader.leads:
             await self._connect()
         while True:
-            if self._position is not None and 0 < (lag_s := self.lag_s()) < min(_GATHER_S, self._period_s):
+            if 0 < (lag_s := self.lag_s()) < min(_GATHER_S, self._period_s):
                 await self._clock.sleep(min(_GATHER_S, self._period_s) - lag_s)
             began_s = self._clock.monotonic()
             if self._is_shared and not self._reader.leads:
                 # Another replica may lead now and continue the archive. Read the position from the archive again later.
-                self._position = None
+                self._has_taken_over = False
                 self._inherited_index = None
                 self._loose.clear()
                 self.failure = ""
@@ -170,8 +172,9 @@ class Archiver:
                 self._complete_ms = None
             try:
                 with keep_cancellation():
-                    if self._position is None:
+                    if not self._has_taken_over:
                         await self._take_over()
+                        self._has_taken_over = True
                     more = await self._step()
                     self._merge_when_due()
             except Exception as error:  # catches defects too: an archive failure must not stop the replica
@@ -198,20 +201,15 @@ class Archiver:
 
     async def _take_over(self) -> None:
         """Find the position. After a change of leader, the waiting entries are archived after only one request."""
+        self._loose.clear()
         first = max(0, self._reader.durable_index - _RECENT_ENTRIES)
         tip = ArchivedLog(await self._worker.run(lambda: self._repository.segments_from(first))).tip()
         if tip is not None and self._tail(position := _Position(tip.last, tip.last_term)) is not None:
             log.info("event=archive-goes-on url=%s behind_index=%d", self._repository.url, position.index)
             self._position = position
             self.revision = tip.revision
-            try:
-                await self._step()
-                snapshots = await self._worker.run(self._repository.snapshots)
-            except Exception:
-                self._position = None  # so that the next attempt also checks that the log has a snapshot before it
-                self._loose.clear()
-                raise
-            if snapshots:
+            await self._step()
+            if snapshots := await self._worker.run(self._repository.snapshots):
                 self.revision = max(self.revision, snapshots[0].revision)
                 return
         self._position = await self._find_position()
@@ -252,8 +250,8 @@ class Archiver:
         """Find the entry after which archiving continues.
 
         This is the end of the newest segment, if the log continues there. Otherwise it is the oldest later snapshot
-        from which the log continues, which keeps the gap as small as possible. If there is no such snapshot, the log
-        does not continue from the returned position.
+        from which the log continues, which keeps the gap as small as possible. If there is no such snapshot, a new
+        one is saved.
         """
         segments, snapshots = await self._worker.run(
             lambda: (self._repository.segments(), self._repository.snapshots())
@@ -264,7 +262,10 @@ class Archiver:
         behind = (tip.last_term, tip.last) if tip is not None else (0, 0)
         positions = [_Position(tip.last, tip.last_term)] if tip is not None else []
         positions += [_Position(s.index, s.term) for s in sorted(snapshots) if (s.term, s.index) > behind]
-        found = next((position for position in positions if self._tail(position) is not None), positions[0])
+        found = next((position for position in positions if self._tail(position) is not None), None)
+        if found is None:
+            self._note_gap(positions[0].index)
+            return await self._begin_anew()
         log.info("event=archive-goes-on url=%s behind_index=%d", self._repository.url, found.index)
         self.revision = max(snapshots[0].revision, tip.revision if tip is not None else 0)
         if tip is not None and found is not positions[0]:

@@ -432,3 +432,39 @@ async def test_the_lag_counts_applied_writes_that_the_slow_disk_of_the_leader_la
         rig.log.undurable = 1
         await rig.passes(5)
         assert rig.archiver.lag_s() == pytest.approx(5, abs=0.1)
+
+
+def refuse_writes(_name: str) -> None:
+    raise StorageError("the archive is full")
+
+
+async def test_the_end_of_a_lost_history_is_no_copy_of_the_recovered_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the lag was 0, because the archive had higher indexes than the log."""
+    old = Life(tmp_path / "archive")
+    old.save()
+    for number in range(4):
+        old.put(b"lost with the majority %d" % number)
+    old.archive(2, old.index)
+    rig = Rig(tmp_path, Life(tmp_path / "archive"))
+    rig.life.term += TERM_BUMP
+    rig.life.put(b"written after the recovery")
+    monkeypatch.setattr(rig.objects, "writing", refuse_writes)
+    async with rig.running():
+        await rig.passes(5)
+        assert rig.archiver.lag_s() == math.inf
+
+
+async def test_segments_without_a_snapshot_are_no_copy(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: after one failed attempt to save the missing snapshot, there was no other, and the lag was 0."""
+    rig.life.put(b"a")
+    rig.life.archive(1, rig.life.index)
+    monkeypatch.setattr(rig.objects, "writing", refuse_writes)
+    async with rig.running():
+        await rig.passes(5)
+        assert rig.archiver.lag_s() == math.inf
+        monkeypatch.undo()
+        await rig.passes(31)
+        assert rig.archiver.lag_s() == 0
+    assert rig.found().state_hash == rig.life.store.state_hash()
