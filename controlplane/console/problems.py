@@ -89,7 +89,7 @@ def problems_view(
     if serves:
         findings = [one for one in findings if not (one.critical and one.cause in _NO_WRITES)]
     if local is not None:
-        findings = _with_processes(findings, replicas, local, is_current=is_current)
+        findings = _with_processes(findings, local, is_current=is_current)
     cached = {(finding.cause, finding.about) for finding in workload.findings}
     rows: dict[str, dict[str, Any]] = {}
     for found in findings:
@@ -111,28 +111,18 @@ def problems_view(
     return {"rows": [*rows.values()], "elsewhere": workload.elsewhere}
 
 
-def _with_processes(
-    findings: Sequence[ClusterFinding], replicas: Sequence[ReplicaAnswer], local: LocalFacts, *, is_current: bool
-) -> list[ClusterFinding]:
-    """Replace the advice for machines by what the processes of a local cluster show."""
+def _with_processes(findings: Sequence[ClusterFinding], local: LocalFacts, *, is_current: bool) -> list[ClusterFinding]:
+    """Merge the findings that stopped or frozen processes of a local cluster explain."""
     if set(local.processes.values()) == {"stopped"} and not (local.faults or local.lost):
         return [ClusterFinding("process_down", "", f"Run `{hints.start()}`", "Local cluster", "stopped")]
     halted = {one.about.removeprefix("Process "): one for one in findings if one.cause == "process_down"}
-    starting = [one.name for one in replicas if one.status is None and local.processes.get(one.name) == "runs"]
     advised = []
     explained = set()
     for finding in findings:
-        name = finding.about.partition(" ")[2]
         remedy = finding.remedy
-        if finding.cause == "no_majority" and starting:
-            remedy = "Follow the advice for each replica"
-        elif finding.cause == "node_not_ready" and name in halted:
-            remedy = halted[name].remedy
+        if finding.cause == "node_not_ready" and finding.name in halted:
+            remedy = halted[finding.name].remedy
             if is_current:
-                explained.add(halted[name])
-        elif local.processes.get(name) == "runs" and remedy.startswith("Start "):
-            remedy = (
-                f"Its process runs, and may still be starting. If this lasts, read `logs/{name}.log` of the cluster"
-            )
+                explained.add(halted[finding.name])
         advised.append(replace(finding, remedy=remedy))
     return [finding for finding in advised if finding not in explained]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.replicas import ReplicaAnswer, of_replicas
@@ -47,7 +47,21 @@ def diagnose(
         for name, remedy in remedies.items()
         if name not in named
     ]
-    return sorted((*found, *_faults(local), *workload), key=lambda finding: not finding.critical)
+    running = {name for name, state in local.processes.items() if state == "runs"}
+    is_starting = any(replica.status is None and replica.name in running for replica in replicas)
+    found = [_for_running(one, running, is_starting=is_starting) for one in (*found, *_faults(local), *workload)]
+    return sorted(found, key=lambda finding: not finding.critical)
+
+
+def _for_running(finding: ClusterFinding, running: Collection[str], *, is_starting: bool) -> ClusterFinding:
+    """Replace the advice to start a local process that already runs. ``is_starting``: a silent replica runs."""
+    if finding.cause == "no_majority" and is_starting:
+        return replace(finding, remedy="Follow the advice for each replica")
+    name = finding.about.partition(" ")[2]
+    if name in running and finding.remedy.startswith("Start "):
+        remedy = f"Its process runs, and may still be starting. If this lasts, read `logs/{name}.log` of the cluster"
+        return replace(finding, remedy=remedy)
+    return finding
 
 
 def _revive(name: str, state: str, local: LocalFacts) -> str:

@@ -29,6 +29,16 @@ def test_a_dead_replica_is_a_problem_although_the_others_serve() -> None:
     assert diagnose(answers, "r1", processes={"r3": "frozen"})[0].endswith("Run `qd local kill r3 --signal CONT`")
 
 
+def test_a_local_replica_whose_process_runs_is_neither_started_nor_removed() -> None:
+    """Regression: a replica that was starting needed `qd member remove`."""
+    answers = [up("r1", unreached={"r2": "refused", "r3": "refused"}), down("r2"), down("r3")]
+    majority, starting, stopped = diagnose(answers, None, processes={"r1": "runs", "r2": "runs", "r3": "stopped"})
+    assert majority.endswith("Follow the advice for each replica")
+    assert "may still be starting" in starting
+    assert "qd member remove" not in starting
+    assert stopped.endswith("Run `qd local start r3`")
+
+
 def test_the_refusals_of_all_replicas_are_added_up_and_do_not_block_an_upgrade() -> None:
     def load(caller: str, started: float, refused: float) -> CallerLoad:
         return CallerLoad(caller=caller, operation="list pods", flow_schema="all", started=started, refused=refused)
