@@ -73,6 +73,7 @@ def screen(sections: Mapping[str, Any]) -> str:
         f"serves     {_serves(serving)}{': ' + serving['refused'] if serving['refused'] else ''}",
         f"leader     {f'{leader} in term {term}' if leader else 'none'}",
         f"pause      {_longest(serving)} was the longest time between two small writes{at}",
+        f"at risk    {replicas.get('data_at_risk') or 'unknown'}",
     )
     if trouble:
         answer = (f"{trouble['kind']}: {trouble['says']}", *answer)

@@ -33,6 +33,13 @@ def test_the_answer_comes_first_and_every_part_is_there() -> None:
     assert writes.endswith("▄▆█  at most 70")
 
 
+def test_the_screen_shows_the_data_at_risk() -> None:
+    found = sections()
+    assert "\nat risk    the last 3 s\n" in screen(found)
+    found["replicas"]["data_at_risk"] = None
+    assert "\nat risk    unknown\n" in screen(found)
+
+
 def test_a_cluster_that_does_not_serve_says_since_when() -> None:
     assert screen(sections(serves=False, waiting_s=3.2)).startswith("serves     no, for 3.2 s\n")
     assert line(sections(serves=None, longest_s=None)) == "serves=? leader=r2 longest_pause=?"
