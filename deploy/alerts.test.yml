@@ -199,6 +199,21 @@ tests:
           - exp_labels: {cluster: c, cause: pod_crashing, severity: warning}
             exp_annotations: {summary: The cluster c has the problem pod_crashing., action: *problem}
 
+  - name: a lasting problem raises an alert although each of its pods is replaced within a minute
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="pod_image",severity="warning"}', values: '1x11'}
+      - {series: 'quarterdeck_problem_objects{cluster="c",instance="r1",cause="pod_image",severity="warning",kind="Pod",namespace="a",name="job-0"}', values: '1x2 stale'}
+      - {series: 'quarterdeck_problem_objects{cluster="c",instance="r1",cause="pod_image",severity="warning",kind="Pod",namespace="a",name="job-1"}', values: '_x3 1x2 stale'}
+      - {series: 'quarterdeck_problem_objects{cluster="c",instance="r1",cause="pod_image",severity="warning",kind="Pod",namespace="a",name="job-2"}', values: '_x6 1x2 stale'}
+      - {series: 'quarterdeck_problem_objects{cluster="c",instance="r1",cause="pod_image",severity="warning",kind="Pod",namespace="a",name="job-3"}', values: '_x9 1x2 stale'}
+    alert_rule_test:
+      - alertname: QuarterdeckProblem
+        eval_time: 150s
+        exp_alerts:
+          - exp_labels: {cluster: c, cause: pod_image, severity: warning}
+            exp_annotations: {summary: The cluster c has the problem pod_image., action: *problem}
+
   - name: QuarterdeckNoReplicaFound
     interval: 15s
     input_series:

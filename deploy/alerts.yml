@@ -12,12 +12,16 @@ groups:
   - name: quarterdeck-diagnosis
     rules:
       - alert: QuarterdeckProblem
-        # One alert for each named object, and one more for a cause with problems that no series names.
+        # One alert for each named object, and one more for a cause with problems that no series names. The last
+        # term covers pods that are replaced too quickly for an alert of their own.
         expr: max by (cluster, cause, severity, kind, namespace, name) (quarterdeck_problem_objects)
           or max by (cluster, cause, severity) (quarterdeck_problems{
           cause!~"no_leader|states_differ|store_nearly_full|replica_slow|requests_refused|inbox_drops",
           cause!~"archive_behind|certificate_expires|certificate_refused|nodes_silent|link_down"}
           unless quarterdeck_problems <= sum without (kind, namespace, name) (quarterdeck_problem_objects)) > 0
+          or max by (cluster, cause, severity) (quarterdeck_problem_objects{kind="Pod"}
+          and on (cluster, cause) quarterdeck_problem_objects offset 1m
+          unless on (cluster, cause) (quarterdeck_problem_objects and on (cluster, cause, namespace, name) quarterdeck_problem_objects offset 1m))
         for: 1m
         # A new leader needs some seconds to examine nodes and pods.
         keep_firing_for: 30s
