@@ -23,12 +23,13 @@ pytestmark = pytest.mark.needs("restic", "restic")
 PORT_BASE = 26_700
 #: The arguments that a command needs.
 ARGUMENTS = {"get": ["pods"], "logs": ["deployment/web"]}
+ETCD = pytest.param(("--store", "etcd"), marks=[pytest.mark.long, pytest.mark.needs("etcd", "etcd-server")], id="etcd")
 
 
-@pytest.fixture(scope="module")
-def admin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
+@pytest.fixture(scope="module", params=[pytest.param((), id="built-in"), ETCD])
+def admin(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Qd]:
     folder = tmp_path_factory.mktemp("on-call")
-    with cluster_up(folder, "--replicas", "1", "--nodes", "1", "--port-base", str(PORT_BASE)) as qd:
+    with cluster_up(folder, "--replicas", "1", "--nodes", "1", "--port-base", str(PORT_BASE), *request.param) as qd:
         (folder / "web.yaml").write_text(WEB.read_text().replace("replicas: 6", "replicas: 1"))
         qd.ok("apply", "-f", "web.yaml")
         qd.ok("backup", "enable", str(folder / "backups"))
@@ -88,7 +89,7 @@ def test_a_viewer_is_told_that_the_pods_are_unknown_and_which_role_is_needed(adm
 @pytest.mark.needs("prometheus", "prometheus")
 def test_alerts_name_each_pending_pod_with_its_namespace(admin: Qd) -> None:
     pod = {"apiVersion": "v1", "kind": "Pod", "spec": {"nodeSelector": {"no": "node"}}}
-    pod["spec"]["containers"] = [{"name": "main", "image": "host", "command": ["true"]}]
+    pod["spec"]["containers"] = [{"name": "main", "image": "never-pulled"}]
     (admin.folder / "pod.json").write_text(json.dumps({**pod, "metadata": {"name": "stuck"}}))
     for namespace in ("default", "kube-public"):
         admin.ok("apply", "-f", "pod.json", "-n", namespace)
