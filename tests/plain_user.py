@@ -65,7 +65,8 @@ def main() -> None:
     assert ctypes.CDLL(None).unshare(_NEWNS) == 0, "only root can create the mount namespace"
     subprocess.run(["mount", "--make-rslave", "/"], check=True)
     os.chown(home, UID, UID)
-    _make_reachable([Path(one).resolve() for one in (sys.base_prefix, sys.prefix, _REPOSITORY, home)])
+    real = [Path(one).resolve() for one in (sys.base_prefix, sys.prefix, _REPOSITORY, home)]
+    _make_reachable([*real, Path(sys.base_prefix)])  # the environment's Python may link to it through a link
     _make_workstation(home / ".machine", ids)
     os.chdir(home)
     os.setgroups([])

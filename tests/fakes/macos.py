@@ -57,6 +57,7 @@ def _remove_names(module_name):
         del names[name]
         if name in names.get("__all__", ()):
             names["__all__"].remove(name)
+    os.process_cpu_count = os.cpu_count  # as on every system without sched_getaffinity
 
 
 def _refuse_linux_folder(path):

@@ -124,6 +124,23 @@ async def _unless_ended[T](done: asyncio.Future[T], running: asyncio.Task[None])
     return await done
 
 
+async def _outside_tasks(step: Callable[[], None]) -> None:
+    """Call ``step`` from the loop, because the simulator's tasks cannot run inside another task."""
+    loop = asyncio.get_running_loop()
+    done = loop.create_future()
+
+    def call() -> None:
+        if done.cancelled():
+            return
+        try:
+            done.set_result(step())
+        except Exception as error:  # noqa: BLE001 - passed on
+            done.set_exception(error)
+
+    loop.call_soon(call)
+    await done
+
+
 @asynccontextmanager
 async def simulator(seed: int = 7) -> AsyncIterator[Rig]:
     """Three replicas in virtual time. Their network and disks are slow and lose nothing."""
@@ -137,7 +154,7 @@ async def simulator(seed: int = 7) -> AsyncIterator[Rig]:
 
     async def run() -> None:
         while True:
-            scheduler.run_until(scheduler.now + 0.005)
+            await _outside_tasks(lambda: scheduler.run_until(scheduler.now + 0.005))
             for _ in range(5):  # tasks that woke run before time advances
                 await asyncio.sleep(0)
 

@@ -146,9 +146,8 @@ def test_logs_say_what_the_test_says(quarterdeck: Cluster) -> None:
     pods.log("after")
     with urllib.request.urlopen(f"{quarterdeck.url}{PODS}/one/log", timeout=30) as log:
         assert log.read() == b"before\nafter\n"
-    with pytest.raises(urllib.error.HTTPError, match="404") as refused:
+    with pytest.raises(urllib.error.HTTPError, match="404"):
         urllib.request.urlopen(f"{quarterdeck.url}{PODS}/two/log", timeout=30)
-    refused.value.close()
 
 
 @pytest.mark.quarterdeck(replicas=3)
