@@ -13,6 +13,7 @@ import re
 import resource
 import sys
 import time
+import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -69,7 +70,16 @@ def setup_logging(level: str = "info") -> None:
     root.setLevel(logging.WARNING)
     logging.getLogger("quarterdeck").setLevel(level.upper())
     logging.captureWarnings(capture=True)
+    sys.unraisablehook = _report_unraisable
     rotate_own_log()
+
+
+def _report_unraisable(failure: sys.UnraisableHookArgs) -> None:
+    """Print an error of a finalizer, except a harmless one of asyncio. If a connection arrives while its server closes,
+    the finalizer closes the connection, and then fails to tell the server."""
+    frames = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(failure.exc_traceback)]
+    if frames != ["_SelectorTransport.__del__", "Server._detach", "Server._wakeup"]:
+        sys.__unraisablehook__(failure)
 
 
 #: The limit of open files that containerd 1 gives to containers. Some programs close every possible descriptor when
