@@ -48,11 +48,13 @@ endif
 .PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node agent check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff rights-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale overload dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Quarterdeck needs Python 3.14 or newer; this is %s. Try: make PYTHON=python3.14 ..." % sys.version.split()[0])'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Quarterdeck needs Python 3.14 or newer; this is %s. Try make PYTHON=python3.14 ..., or see docs/operating/install.md" % sys.version.split()[0])'
 	@echo "set-up: making the virtual environment in $(VENV)"
-	@$(PYTHON) -m venv $(VENV) || { echo "The venv module is incomplete; on Debian install python3-venv."; rm -rf $(VENV); exit 1; }
+	@$(PYTHON) -m venv --clear $(VENV) || { echo "The venv module is incomplete; install its package, such as python3.14-venv."; rm -rf $(VENV); exit 1; }
 
+# The import refuses a virtual environment with an older Python, before pip changes it.
 $(VENV)/.runtime: requirements/runtime.txt pyproject.toml | $(BIN)/python
+	@$(BIN)/python -c 'import controlplane'
 	@echo "set-up: installing the locked dependencies (once, about half a minute)"
 	@$(PIP) install --no-deps --use-pep517 --require-hashes -r requirements/runtime.txt
 	@$(PIP) install --no-deps --no-build-isolation -e .
@@ -120,12 +122,12 @@ prometheus: setup ## Run Prometheus, and print the address of a graph
 
 GRPC := examples/grpc
 $(GRPC)/bin/client: $(addprefix $(GRPC)/,client.go go.mod deployment.json service_config.json) $(wildcard proto/k8s/*.proto) proto/quarterdeck/v1/api.proto
-	@command -v go >/dev/null || { echo "This example needs Go: https://go.dev/dl/"; exit 1; }
+	@command -v go >/dev/null || { echo "This example needs Go 1.27: https://go.dev/dl/"; exit 1; }
 	@echo "set-up: generating and building the Go client (about a minute the first time)"
 	@cd $(GRPC) && go generate && go build -buildvcs=false -o bin/client . && touch bin/client
 
 $(GRPC)/node_modules/.package-lock.json: $(GRPC)/package-lock.json
-	@command -v npm >/dev/null || { echo "This example needs Node and npm; on Debian install npm."; exit 1; }
+	@command -v npm >/dev/null || { echo "This example needs Node.js 26: https://nodejs.org/en/download"; exit 1; }
 	@cd $(GRPC) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >/dev/null
 
 # The shell's KUBECONFIG may name a cluster in production.

@@ -16,6 +16,16 @@ Start with ``server.app``, which connects all parts of one replica. A package im
 ``config`` has the settings of a replica, and ``moved`` keeps old Python names working.
 """
 
+import sys
+
+# A clone keeps its virtual environment when it gets newer sources, which an older Python cannot parse.
+if sys.version_info < (3, 14):
+    sys.exit(
+        f"error: Quarterdeck needs Python 3.14 or newer, but {sys.executable} is {sys.version.split()[0]}.\n"
+        "In a clone, run: rm -rf .venv && make setup PYTHON=python3.14\n"
+        "That keeps a local cluster's data. For machines, see docs/operating/upgrading.md"
+    )
+
 from controlplane import moved
 from controlplane.base import stderr_copy
 

@@ -82,7 +82,7 @@ def missing() -> str:
     if shutil.which(compiler) is None:
         return f"no C compiler ({compiler}); on Debian: apt install gcc libc6-dev"
     if not (Path(sysconfig.get_path("include")) / "Python.h").is_file():
-        return "Python's headers are not here; on Debian: apt install python3-dev"
+        return f"Python.h is missing; install this Python's headers, such as python{sysconfig.get_python_version()}-dev"
     return ""
 
 

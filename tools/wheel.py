@@ -21,7 +21,8 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from packaging.tags import sys_tags
 
-_ASKED = os.environ.get("QD_NATIVE") == "on"
+#: pip refuses a Python that is too old only after the build, so the build must not fail in the compiler.
+_ASKED = os.environ.get("QD_NATIVE") == "on" and sys.version_info >= (3, 14)
 
 
 class CompiledModules(BuildHookInterface[Any]):
