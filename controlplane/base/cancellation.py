@@ -12,15 +12,13 @@ import logging
 import sys
 from collections.abc import Awaitable, Coroutine
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from controlplane.base.errors import StatusError
 
 __all__ = ["TaskGroup", "despite_cancellation", "keep_cancellation", "shared_task", "shielded"]
 
 log = logging.getLogger("quarterdeck.cancellation")
-
-T = TypeVar("T")
 
 
 async def despite_cancellation(work: Awaitable[object]) -> None:
@@ -119,25 +117,10 @@ class TaskGroup(asyncio.TaskGroup):
 
     async def __aenter__(self) -> Self:
         self._guard = _Guard(sys._getframe(1).f_code.co_qualname)
-        self._children: set[asyncio.Task[Any]] = set()
         return await super().__aenter__()
-
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
-        child = super().create_task(coro, **options)
-        self._children.add(child)
-        child.add_done_callback(self._children.discard)
-        return child
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        # A group cancels its parent when a child fails. Before Python 3.13, it withdraws that request only if it was
-        # made before the base class's exit. So wait here, or the request would look like one from outside.
         with self._guard:
-            try:
-                while error is None and self._children:
-                    await asyncio.wait(self._children)
-            except asyncio.CancelledError as cancellation:
-                await super().__aexit__(asyncio.CancelledError, cancellation, cancellation.__traceback__)
-                raise
             await super().__aexit__(kind, error, traceback)

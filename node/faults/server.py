@@ -50,7 +50,7 @@ class FaultServer:
         if self._dns is not None and Path(name).with_name(RELAY_HEADLESS).exists():
             self._dns.rewrite = partial(relayed_record, self._proxy)
         try:
-            path = self._listening.enter_context(socket_address(Path(name)))  # Python 3.13 uses it again at the close
+            path = self._listening.enter_context(socket_address(Path(name)))  # asyncio uses it again at the close
             self._listening.callback((await asyncio.start_unix_server(self._serve, path, limit=LINE_BYTES_MAX)).close)
         except OSError as error:
             log.warning("event=no_fault_socket path=%s reason=%s", name, error)

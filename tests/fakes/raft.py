@@ -279,7 +279,7 @@ class FakeRaft:
     async def _opened(self, timeout_ms: int) -> bool:
         if not self._gate.is_set():  # a test that stalls for some seconds would otherwise run into the timeout
             try:
-                async with asyncio.timeout(timeout_ms / 1000):  # wait_for in Python 3.11 may swallow a cancellation
+                async with asyncio.timeout(timeout_ms / 1000):
                     await self._gate.wait()
             except TimeoutError:
                 return False

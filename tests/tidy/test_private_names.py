@@ -30,7 +30,7 @@ CONTRACTS = {
 }
 #: The modules below a library's top level that it documents or exports. All others count as private.
 PUBLIC_MODULES = re.compile(
-    r"""aiobotocore\.session | aiohttp\.(abc|web) | backports\.zstd | botocore\.(config|exceptions)
+    r"""aiobotocore\.session | aiohttp\.(abc|web) | botocore\.(config|exceptions)
     | click\.(core|shell_completion) | cryptography\.(exceptions|x509|hazmat\.primitives).* | fsspec\.core
     | google\.(protobuf(?!\.internal)|rpc).* | grpc_health\.v1 | grpc_reflection\.v1alpha | hpack\.exceptions
     | nacl\.(exceptions|secret) | prometheus_client\.(core|registry) | rich\.(console|filesize|live|progress|table|text)

@@ -83,8 +83,7 @@ async def servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
             await front.cluster.create(second)
             yield made
             for transport in made.transports:
-                if not transport.is_closing():  # Python 3.11.2 cannot abort a closed TLS transport
-                    transport.abort()
+                transport.abort()
             await asyncio.sleep(0.01)  # the clients notice it
             await made.webhooks.close()
             await made.relay.close()
