@@ -1,8 +1,8 @@
 """Builds the container image: ``make image``. It needs Debian 12 or Ubuntu 24.04, or newer, but no root, no container
 daemon and no base image.
 
-The image has three layers: the system's packages, the locked libraries, and the wheel. So a new release usually changes
-only the last one. ``QD_NATIVE=on`` adds the compiled modules, if the image's Python has the version of this one.
+The image has three layers: the system's packages with a copy of this Python, the locked libraries, and the wheel. So a
+new release usually changes only the last one. ``QD_NATIVE=on`` adds the compiled modules.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ import argparse
 import os
 import re
 import shutil
+import site
 import sys
 import sysconfig
 import tempfile
+import zoneinfo
 from pathlib import Path
 from typing import Final
 
@@ -32,13 +34,18 @@ NAME: Final = f"localhost/quarterdeck:{VERSION}"
 
 _PACKAGES: Final = (
     "base-files", "base-passwd", "ca-certificates", "coreutils", "dash", "iproute2", "libseccomp2", "libstdc++6",
-    "mount", "netbase", "nftables", "python3", "restic", "tini", "tzdata", "util-linux",
+    "mount", "netbase", "nftables", "restic", "tini", "tzdata", "util-linux",
 )  # fmt: skip
 #: Dependencies that only the packages' scripts need.
 _LEFT_OUT: Final = ("debconf", "dpkg", "openssl", "perl-base", "tar", "usrmerge")
 _CERTIFICATES: Final = "etc/ssl/certs/ca-certificates.crt"
 _DATA: Final = "var/lib/quarterdeck"
-_QD: Final = "#!/usr/bin/python3\nfrom controlplane.cli.main import main\n\nmain()\n"
+_ZONES: Final = "/usr/share/zoneinfo"
+#: Parts of the standard library's folder that the image does not need.
+_NOT_COPIED: Final = (
+    "__pycache__", "*-packages", "config-*", "sitecustomize.py", "test", "_test*", "idlelib", "*tkinter*", "turtle*",
+)  # fmt: skip
+_QD: Final = "#!/usr/local/bin/python3\nfrom controlplane.cli.main import main\n\nmain()\n"
 _CONFIG: Final = {
     # tini passes signals on, and collects the ended processes of pods.
     "Entrypoint": ["tini", "--", "qd"],
@@ -58,12 +65,11 @@ def build_image(target: Path, cache: Path, name: str = NAME) -> None:
     with tempfile.TemporaryDirectory() as temporary:
         system, libraries, own, wheels = (Path(temporary) / part for part in ("system", "libraries", "own", "wheels"))
         _make_system(system, cache.resolve())
-        python = _ImagePython(system)
-        python.compile(system, Path("usr/lib") / python.name)
+        _add_python(system)
         (requirements := Path(temporary, "requirements.txt")).write_text(_requirements())
-        python.install(libraries, "--require-hashes", "--requirement", requirements)
+        _install(libraries, "--require-hashes", "--requirement", requirements)
         run_step(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", wheels, cwd=ROOT)
-        python.install(own, *wheels.glob("*.whl"))
+        _install(own, *wheels.glob("*.whl"))
         add_files(own, {"usr/local/bin/qd": _QD}, {"usr/local/bin/quarterdeck": "qd"})
         write_oci_archive(target, name, (system, libraries, own), _CONFIG)
 
@@ -96,39 +102,54 @@ def _make_system(root: Path, cache: Path) -> None:
     (root / _DATA).mkdir(mode=0o700)
 
 
-class _ImagePython:
-    """Runs the image's Python on this machine, so that libraries and bytecode are for its version."""
+def _add_python(root: Path) -> None:
+    """Copy this Python to ``/usr/local``, because the distribution's Python may be too old."""
+    source = Path(sysconfig.get_path("stdlib"))
+    standard, program = root / "usr/local/lib" / source.name, root / "usr/local/bin/python3"
+    shutil.copytree(source, standard, ignore=shutil.ignore_patterns(*_NOT_COPIED))
+    _compile(root, standard)
+    program.parent.mkdir()
+    shutil.copy(sys.executable, program)
+    modules = [source / module.relative_to(standard) for module in standard.rglob("*.so")]
+    _add_shared_libraries(root, [Path(sys.executable).resolve(), *modules])
+    links = {"usr/bin/python3": "../local/bin/python3"}
+    if _ZONES not in zoneinfo.TZPATH:  # conda's Python looks for time zones only in its own folder
+        links[zoneinfo.TZPATH[0].lstrip("/")] = _ZONES
+    add_files(root, {}, links)
 
-    def __init__(self, system: Path) -> None:
-        self._program = (system / "usr" / "bin" / "python3").resolve()
-        self.name = self._program.name
-        libraries = system / "usr" / "lib" / str(sysconfig.get_config_var("MULTIARCH"))
-        # The folder also has the C library, which must match this machine's loader. So only missing ones are taken.
-        self._env = {
-            **os.environ,
-            "PYTHONDONTWRITEBYTECODE": "1",
-            "LD_LIBRARY_PATH": f"/lib/{libraries.name}:{libraries}",
-        }
 
-    def install(self, layer: Path, *what: str | Path) -> None:
-        """Install packages without their dependencies into a new layer."""
-        site = Path("usr/local/lib") / self.name / "dist-packages"
-        run_step(
-            sys.executable, "-m", "pip", "--python", self._program, "install", "--quiet", "--no-deps", "--no-compile",
-            "--prefer-binary", "--target", layer / site, *what, env=self._env,
-        )  # fmt: skip
-        # These files contain temporary paths of this build.
-        for scripts in (layer / site).glob("bin"):
-            shutil.rmtree(scripts)
-        for pattern in ("*.dist-info/RECORD", "*.dist-info/direct_url.json"):
-            for file in (layer / site).glob(pattern):
-                file.unlink()
-        self.compile(layer, site)
+def _add_shared_libraries(root: Path, files: list[Path]) -> None:
+    """Copy the libraries that these files of Python load, if they come with Python or if the image lacks them."""
+    bundled = Path(sys.base_prefix, "lib").resolve()
+    searched = root / "usr/lib" / str(sysconfig.get_config_var("MULTIARCH"))
+    for name, path in dict(re.findall(r"(\S+) => (/.*) \(0x", run_step("ldd", *files))).items():
+        is_missing = not (searched / name).exists()
+        if is_missing or Path(path).resolve().parent == bundled:
+            shutil.copy(path, root / "usr/local/lib" / name)
+        if is_missing:
+            (searched / name).symlink_to(f"../../local/lib/{name}")
 
-    def compile(self, layer: Path, folder: Path) -> None:
-        """Store the bytecode of the modules in a folder of a layer. Otherwise every container would compile them."""
-        options = ("-q", "-f", "--invalidation-mode", "checked-hash", "-s", layer, "-p", "/")
-        run_step(self._program, "-m", "compileall", *options, layer / folder, env=self._env)
+
+def _install(layer: Path, *what: str | Path) -> None:
+    """Install packages without their dependencies into a new layer."""
+    packages = Path(site.getsitepackages([f"{layer}/usr/local"])[-1])
+    run_step(
+        sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--prefer-binary",
+        "--target", packages, *what,
+    )  # fmt: skip
+    # These files contain temporary paths of this build.
+    for scripts in packages.glob("bin"):
+        shutil.rmtree(scripts)
+    for pattern in ("*.dist-info/RECORD", "*.dist-info/direct_url.json"):
+        for file in packages.glob(pattern):
+            file.unlink()
+    _compile(layer, packages)
+
+
+def _compile(layer: Path, folder: Path) -> None:
+    """Store the bytecode of the modules in a folder of a layer. Otherwise every container would compile them."""
+    options = ("-q", "-f", "--invalidation-mode", "checked-hash", "-s", layer, "-p", "/")
+    run_step(sys.executable, "-m", "compileall", *options, folder)
 
 
 def main() -> None:

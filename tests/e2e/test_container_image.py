@@ -120,6 +120,15 @@ def test_one_replica_with_its_node_needs_no_privileges_and_keeps_its_state_in_th
     assert "web" in containers.execute("r1", "qd", "get", "deployments")
 
 
+def test_the_python_of_the_image_has_its_libraries_time_zones_and_authorities(ctr: list[str]) -> None:
+    script = """
+import bz2, compression.zstd, ctypes, lzma, sqlite3, ssl, sys, zoneinfo
+print(sys.version_info >= (3, 14), zoneinfo.ZoneInfo("Europe/Berlin"))
+print(bool(ssl.create_default_context().get_ca_certs()))"""
+    said = run_step(*ctr, "run", "--rm", NAME, "python", "/usr/bin/python3", "-c", script)
+    assert said.split() == ["True", "Europe/Berlin", "True"]
+
+
 def test_a_node_of_the_image_backs_up_and_restores_a_volume(containers: Containers, tmp_path: Path) -> None:
     def starts() -> list[str]:
         return [path.read_text() for path in tmp_path.glob("r1/node/volumes/[!.]*/starts")]
