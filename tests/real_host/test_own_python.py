@@ -124,7 +124,7 @@ def test_a_machine_uses_no_other_python_from_installation_to_removal(tmp_path_fa
         (package / "of_the_next_release.py").touch()
         assert "every machine is upgraded" in qd("upgrade")
         _check_application(machines)
-        assert {one.parent for one in _running_pythons(machines)} == {opt / "python/bin"}
+        assert {one.parent for one in _running_pythons(machines)} == set(opt.glob("python*/bin"))
         assert set(re.findall(r"(\S+)/bin/(?:python|qd)", unit.read_text().replace("=", " "))) == {str(environment)}
 
         assert machines.stop(_MACHINE) == 0
