@@ -110,7 +110,7 @@ spec:
     spec:
       containers:
         - name: guestbook
-          image: python:3.11-slim
+          image: python:3.15-slim
           command: ["python3", "/app/guestbook.py"]
           ports:
             - name: http

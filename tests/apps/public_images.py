@@ -24,7 +24,7 @@ _REDIS: Final = Image(
     files={"usr/local/bin/redis-server": '#!/bin/sh\nexec /usr/bin/redis-server "$@" --protected-mode no\n'},
     users=["redis"],
 )
-_PYTHON: Final = Image("docker.io/library/python:3.11-slim", ["python3"], entrypoint='exec "$@"', command=["python3"])
+_PYTHON: Final = Image("docker.io/library/python:3.15-slim", ["python3"], entrypoint='exec "$@"', command=["python3"])
 
 #: The script's last step writes ``mysql_upgrade_info``. If a start was interrupted before that step, the next start
 #: creates its files again.
