@@ -20,8 +20,8 @@ jobs:
         run: |
           setting=/proc/sys/kernel/apparmor_restrict_unprivileged_userns
           if [ -e "$setting" ]; then echo 0 > "$setting"; fi
-      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git make python3
-      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git make
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # the tests of upgrades unpack earlier releases
           persist-credentials: false
@@ -29,11 +29,15 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - name: Install Python and Node.js, which are too old in Debian 12
+        run: |
+          micromamba create --yes --prefix /opt/tools --channel conda-forge "python=$(cat .python-version)" nodejs=26
+          echo /opt/tools/bin >> "$GITHUB_PATH"
       - run: git config --global --add safe.directory '*'
       - run: .ci/run "$STAGE"
         env:
           STAGE: ${{ inputs.stage }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: reports-${{ inputs.stage }}
