@@ -57,13 +57,16 @@ class LockWaiter:
 
     async def _take_turns(self, lease: int) -> None:
         """Return when a call fails. The loads ``kv`` and ``txn`` judge whether calls may fail."""
-        pool = self._client.pool
-        stub: Any = v3lock_pb2_grpc.LockStub(pool.channel(pool.current))
         with suppress(grpc.aio.AioRpcError):
             while True:
-                held = await stub.Lock(v3lock_pb2.LockRequest(name=self._lock.encode(), lease=lease))
+                held = await self._stub().Lock(v3lock_pb2.LockRequest(name=self._lock.encode(), lease=lease))
                 from_ns = self._recorder.now_ns()
                 await self._clock.sleep(_HOLD_S)
                 until_ns = self._recorder.now_ns()
                 self._recorder.hold(LockHold(self._name, self._lock, held.header.revision, lease, from_ns, until_ns))
-                await stub.Unlock(v3lock_pb2.UnlockRequest(key=held.key))
+                await self._stub().Unlock(v3lock_pb2.UnlockRequest(key=held.key))
+
+    def _stub(self) -> Any:
+        """Return a stub for one call, because the pool closes the channels of failed replicas."""
+        pool = self._client.pool
+        return v3lock_pb2_grpc.LockStub(pool.channel(pool.current))
