@@ -13,13 +13,18 @@ from chaos.judge.availability import Window, longest_gap
 from chaos.judge.findings import Finding, Verdict, judge
 from chaos.judge.plain import PLAIN
 
-__all__ = ["data_at_risk_finding", "failover_findings"]
+__all__ = ["UNKNOWN_S", "UNREPORTED", "data_at_risk_finding", "failover_findings"]
 
+#: Polls record an infinite data at risk as this figure, because JSON has no infinity.
+UNKNOWN_S: Final = 1e9
+#: The data at risk of a poll in which Prometheus has scraped a leader, but no such figure.
+UNREPORTED: Final = -1
 #: The accuracy of the times that are compared. A pause may also differ by a share of its length.
 _ACCURACY_S: Final = 0.2
 _PAUSE_SHARE: Final = 0.1
-#: A new leader is observed at most this long after its first write, and is scraped within the second time.
+#: A new leader is observed at most this long after its first write.
 _OBSERVED_NS: Final = 500_000_000
+#: Prometheus scrapes a new leader within this time.
 _SCRAPED_NS: Final = 2_500_000_000
 
 
@@ -34,6 +39,9 @@ def data_at_risk_finding(history: History, ops: Sequence[Op], marks: Sequence[Ma
     if not (polls and writes):
         why = "no load writes keys that are backed up" if polls else "the cluster has no copy in a directory"
         return Finding(rule, Verdict.PASS, 0, note=f"not judged: {why}")
+    figures = {poll["at_risk_s"] for poll in polls}
+    if UNREPORTED in figures or figures == {None}:
+        return judge(rule, len(polls), ["the leader did not report the data at risk"])
     #: For each position in ``writes``, the earliest acknowledgement from there on.
     oldest_ns = [*accumulate((at_ns for _, at_ns in reversed(writes)), min)][::-1]
     restores = [mark for mark in marks if mark.name == "restored"]
@@ -44,14 +52,13 @@ def data_at_risk_finding(history: History, ops: Sequence[Op], marks: Sequence[Ma
         first = bisect_right(writes, max([poll["saved_revision"], *restored]), key=lambda write: write[0])
         lost_s = max(0.0, (poll["scraped_ns"] - oldest_ns[first]) / 1e9) if first < len(writes) else 0.0
         compared.append((lost_s, poll["at_risk_s"]))
-    if all(poll["at_risk_s"] is None for poll in polls):
-        return judge(rule, len(polls), ["no replica reported the data at risk"])
     too_low = [
         f"reported {reported_s:.1f} s, but a disaster would have lost {lost_s:.1f} s of writes"
         for lost_s, reported_s in sorted(compared, reverse=True)
         if reported_s < lost_s - slack * _ACCURACY_S
     ]
-    note = "at most {:.1f} s were at risk, and {:.1f} s were reported then".format(*max(compared)) if compared else ""
+    worst = max((pair for pair in compared if pair[1] < UNKNOWN_S), default=None)
+    note = "the largest proven loss was {:.1f} s, and {:.1f} s were reported then".format(*worst) if worst else ""
     return judge(rule, len(compared), too_low, note=note)
 
 

@@ -14,6 +14,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.saved import saved_revision
 from chaos.history import Mark, Recorder
 from chaos.judge.alerts import MONITORED, ExpectedAlert, TrialAlerts
+from chaos.judge.metrics import UNKNOWN_S, UNREPORTED
 from chaos.run.prometheus import PrometheusError, TemporaryPrometheus, temporary_prometheus
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.client.backup_objects import read_settings
@@ -28,13 +29,16 @@ _DISCOVERY_S: Final = 60.0
 _ALERTS_MAX: Final = 200
 #: The alerts have ended when none was seen for this time, which is longer than a scrape and an evaluation.
 _QUIET_S: Final = 3.0
-#: Whenever alerts have lasted for this time after the recovery, Prometheus keeps only the samples of the second time.
+#: While alerts remain after the recovery, Prometheus forgets its samples at this interval.
 _FORGET_AFTER_S: Final = 10.0
+#: The age of the oldest samples that it keeps then.
 _KEPT_MS: Final = 5_000
 _REPLICAS: Final = '{job="kube-apiserver"}'
-#: The lower of the two metrics for the data at risk. JSON has no infinity.
-_AT_RISK: Final = """clamp_max(min(max by (__name__) (
-    {__name__=~"quarterdeck_(data_at_risk|archive_lag)_seconds", part!="volumes"} >= 0)), 1e9)"""
+_LEADS: Final = '{__name__=~"etcd_server_is_leader|quarterdeck_store_leading", job="kube-apiserver"}'
+#: The lower of the two metrics for the data at risk. The first scrape of a leader may lack them.
+_AT_RISK: Final = f"""clamp_max(min(max by (__name__) (
+    {{__name__=~"quarterdeck_(data_at_risk|archive_lag)_seconds", part!="volumes"}} >= 0)), {UNKNOWN_S})
+    or {UNREPORTED} * max({_LEADS} == 1 and {_LEADS} offset 2s == 1)"""
 #: The time of the oldest values. A replica that needs half of the timeout sends values that are up to 5 s old.
 _SCRAPED: Final = f"min(timestamp(up{_REPLICAS}) - 5 * up * (scrape_duration_seconds > bool 0.45))"
 _FAILOVER: Final = "max(quarterdeck_failover_pause_seconds >= 0)"
@@ -111,7 +115,10 @@ class Monitor:
             if clock.monotonic() > deadline_s:
                 return False
             self._cluster.say("alerts remain, so Prometheus forgets its old samples")
-            await self.prometheus.forget(clock.wall_ms() - _KEPT_MS)
+            try:
+                await self.prometheus.forget(clock.wall_ms() - _KEPT_MS)
+            except PrometheusError as error:  # the run must still end with a report
+                self._cluster.say(str(error))
         return True
 
     async def _until(self, holds: Callable[[TrialAlerts], bool], within_s: float, for_s: float = 0.0) -> bool:

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.judge.availability import Window
 from chaos.judge.findings import Finding, Verdict
+from chaos.judge.metrics import UNKNOWN_S, UNREPORTED
 from chaos.judge.verdict import TrialReport, judge_history
 from chaos.report.alerts import alert_chart, alert_facts
 from controlplane.base.errors import ConfigError
@@ -155,7 +156,19 @@ def test_the_data_at_risk_must_cover_the_oldest_unsaved_write(reported_s: float,
     trial.wait(10, at_risk_s=reported_s, saved_revision=trial.story.revision)
     found = finding_about(trial.end(), "data at risk")
     assert found.verdict is verdict
-    assert found.note.startswith("at most 10.0 s were at risk")
+    assert found.note.startswith("the largest proven loss was 10.0 s")
+
+
+@pytest.mark.parametrize(
+    ("reported_s", "verdict"), [(None, Verdict.PASS), (UNKNOWN_S, Verdict.PASS), (UNREPORTED, Verdict.FAIL)]
+)
+def test_the_data_at_risk_may_be_missing_only_without_a_leader(reported_s: float | None, verdict: Verdict) -> None:
+    """Regression: one figure before the fault was enough, even if the metric vanished during the fault."""
+    trial = MonitoredTrial(slack=30)
+    trial.wait(3, at_risk_s=reported_s)
+    found = finding_about(trial.end(), "data at risk")
+    assert found.verdict is verdict
+    assert "1000000000" not in found.note
 
 
 def test_writes_that_a_restore_has_dropped_are_not_at_risk() -> None:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from itertools import count
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import yaml
 
 from chaos.cluster.saved import saved_revision
 from chaos.experiment.file import FOLDER, names, parse, read
+from chaos.history import Mark
+from chaos.judge.alerts import MONITORED
 from chaos.run.actions import catalogue
-from chaos.run.prometheus import hurried
+from chaos.run.monitoring import Monitor
+from chaos.run.prometheus import PrometheusError, hurried
 from controlplane.base.errors import ConfigError
 from controlplane.recovery.names import ClusterName, SegmentName, SnapshotName
 
@@ -79,3 +84,17 @@ def test_the_saved_revision_is_that_of_the_published_files_of_the_last_writer(tm
     assert saved_revision(tmp_path) == 60
     assert saved_revision(tmp_path, since_ms=3_500) == 0
     assert saved_revision(tmp_path / "absent") == 0
+
+
+async def test_a_prometheus_that_has_died_does_not_end_the_run_without_a_report() -> None:
+    """Regression: the request to forget old samples raised an error that no trial catches."""
+    clock = Mock(monotonic=Mock(side_effect=count(step=4)), sleep=AsyncMock(), wall_ms=Mock(return_value=0))
+    cluster = Mock(clock=clock)
+    prometheus = Mock(forget=AsyncMock(side_effect=PrometheusError("Prometheus does not answer")))
+    monitor = Monitor(prometheus, cluster, Mock(), slack=1)
+    alert = {"labels": {"alertname": "Down"}, "since_ns": 2, "for_s": 0, "is_firing": True}
+    monitor.follow(Mark("mine", 1, "begin", 0, {"monitoring": monitor.settings([])}))
+    monitor.follow(Mark("mine", 1, "fault", 1, {"victims": []}))
+    monitor.follow(Mark("mine", 1, MONITORED, 3, {"asked_ns": 3, "alerts": [alert]}))
+    assert not await monitor.until_ended(60)
+    cluster.say.assert_any_call("Prometheus does not answer")
