@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 _CLOSES_WHILE_ACCEPTING = """
 import asyncio, gc, socket
 from controlplane.base.process import setup_logging
@@ -29,6 +31,7 @@ Broken()
 """
 
 
+@pytest.mark.provokes("a real fault")
 def test_a_connection_that_arrives_while_its_server_closes_leaves_no_traceback() -> None:
     done = subprocess.run([sys.executable, "-c", _CLOSES_WHILE_ACCEPTING], capture_output=True, text=True, check=True)
     assert done.stderr.count("Traceback") == 1
