@@ -11,7 +11,6 @@ import ctypes
 import errno
 import os
 import re
-import shutil
 import stat
 import subprocess
 import tempfile
@@ -134,7 +133,7 @@ def remove_tree(directory: Path) -> None:
 
 def _remove_usual(directory: Path) -> None:
     try:
-        shutil.rmtree(directory)
+        _remove_recursively(str(directory))
     except PermissionError:
         # Without root, directories without write permission cannot be emptied. Go's module cache contains such
         # directories.
@@ -142,7 +141,25 @@ def _remove_usual(directory: Path) -> None:
             for inner in (os.path.join(parent, name) for name in names):
                 if not os.path.islink(inner):
                     os.chmod(inner, 0o700)
-        shutil.rmtree(directory)
+        _remove_recursively(str(directory))
+
+
+def _remove_recursively(name: str, parent: int | None = None) -> None:
+    """Remove a tree, or raise RecursionError. ``shutil.rmtree`` has no limit on the depth, and keeps the whole path of
+    each directory, so a small tree could make it use gigabytes."""
+    descriptor = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+    try:
+        for entry in list(os.scandir(descriptor)):
+            if entry.is_dir(follow_symlinks=False):
+                _remove_recursively(entry.name, descriptor)
+            else:
+                os.unlink(entry.name, dir_fd=descriptor)
+    except OSError as error:
+        error.filename = os.path.join(name, error.filename) if isinstance(error.filename, str) else name
+        raise
+    finally:
+        os.close(descriptor)
+    os.rmdir(name, dir_fd=parent)
 
 
 def _remove_as_root(directory: Path) -> None:

@@ -156,16 +156,31 @@ def give_to_group(directory: Path, gid: int, *, always: bool = False) -> None:
     if not always and top.st_gid == gid and top.st_mode & _GROUP_DIRECTORY == _GROUP_DIRECTORY:
         return
     try:
-        # Change the top directory last, so that an interrupted run is repeated completely.
-        for _, _, names, descriptor in os.fwalk(directory.resolve(), topdown=False):
-            for name in names:
-                _give_file(name, descriptor, gid)
-            os.fchown(descriptor, -1, gid)
-            os.fchmod(descriptor, stat.S_IMODE(os.fstat(descriptor).st_mode) | _GROUP_DIRECTORY)
+        _give_directory(os.open(directory, os.O_RDONLY | os.O_DIRECTORY), gid)
     except RecursionError:
         raise OSError(
             errno.ENAMETOOLONG, "the directories are nested too deeply to change their group", str(directory)
         ) from None
+
+
+def _give_directory(directory: int, gid: int) -> None:
+    """Change an open directory with its content, and close it. ``os.fwalk`` has no limit on the depth, and keeps the
+    whole path of each directory, so a small tree could make it use gigabytes."""
+    try:
+        for entry in list(os.scandir(directory)):
+            if not entry.is_dir(follow_symlinks=False):
+                _give_file(entry.name, directory, gid)
+                continue
+            try:
+                inner = os.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
+            except FileNotFoundError, NotADirectoryError, PermissionError:
+                continue  # a program has removed, replaced or closed the directory
+            _give_directory(inner, gid)
+        # Change the directory last, so that an interrupted run is repeated completely.
+        os.fchown(directory, -1, gid)
+        os.fchmod(directory, stat.S_IMODE(os.fstat(directory).st_mode) | _GROUP_DIRECTORY)
+    finally:
+        os.close(directory)
 
 
 def _give_file(name: str, directory: int, gid: int) -> None:

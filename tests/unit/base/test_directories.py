@@ -6,6 +6,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tracemalloc
+from contextlib import chdir
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -101,3 +103,22 @@ def test_no_tree_is_too_deep(tmp_path: Path) -> None:
         remove_tree(top)
         assert not top.exists()
         assert tmp_path.exists()
+
+
+def test_the_memory_for_a_removal_does_not_grow_with_the_lengths_of_all_paths(tmp_path: Path) -> None:
+    """The paths of this tree have 25 MB in all."""
+    (tmp_path / "top").mkdir()
+    with chdir(tmp_path / "top"):
+        for _ in range(100):
+            os.mkdir("d" * 250)
+            os.chdir("d" * 250)
+        for number in range(1_000):
+            os.mkdir(str(number))
+    tracemalloc.start()
+    try:
+        remove_tree(tmp_path / "top")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 5_000_000
+    assert not (tmp_path / "top").exists()

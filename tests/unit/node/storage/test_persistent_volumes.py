@@ -8,7 +8,6 @@ import os
 import stat
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -193,9 +192,9 @@ async def test_a_removed_volume_with_very_deep_directories_harms_no_agent(node: 
     assert "pvc-1" not in os.listdir(node.layout.persistent)
 
 
-def test_very_deep_directories_are_given_to_a_group_or_refused_as_by_the_disk(deep: Path) -> None:
+def test_very_deep_directories_are_not_given_to_a_group(deep: Path) -> None:
     """Regression: the pod's start failed with an unexpected exception, and the agent never tried again."""
-    with suppress(OSError):  # the result depends on the version of Python
+    with pytest.raises(OSError, match=r"nested too deeply|Too many open files"):
         give_to_group(deep, os.getegid())
 
 
