@@ -22,7 +22,7 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["RenewalRounds", "renewed_by_patch", "renewed_by_update"]
 
-_PATCH: Final = re.compile(rb'\{"spec": ?\{"renewTime": ?"(2\d{3}-\d\d-\d\dT\d\d:\d\d:\d\d)\.(\d{6})Z"\}\}')
+_PATCH: Final = re.compile(rb'\{"spec": ?\{"renewTime": ?"(2\d{3}-\d\d-\d\dT(?!24)\d\d:\d\d:\d\d)\.(\d{6})Z"\}\}')
 _OWNS_RENEW_TIME: Final = b'"f:renewTime":{}}}'
 #: Kubelets renew after a quarter of the Lease's duration, with a jitter of 4 %.
 _ON_SCHEDULE_SHARE: Final = 0.3

@@ -20,6 +20,7 @@ from tests.unit.api.support import Cluster
 from tests.waiting import settle
 
 NAMESPACE = "kube-node-lease"
+INVALID_TIMES = ("2027-02-30T10:00:00.000000Z", "2027-01-04T24:00:00.000000Z")
 
 
 def moment(seconds: int) -> str:
@@ -45,7 +46,7 @@ async def history(seed: int) -> list[Any]:
     for step in range(1, 20):
         cluster.clock.advance(rand.choice((0, 1, 10)))
         manager = rand.choice(["kubelet"] * 15 + ["other"])
-        time = rand.choice([moment(10 * step)] * 8 + [moment(10 * step - 10), moment(1), "2027-02-30T10:00:00.000000Z"])
+        time = rand.choice([moment(10 * step)] * 8 + [moment(10 * step - 10), moment(1), *INVALID_TIMES])
         spec = {"renewTime": time} | rand.choice([{}] * 8 + [{"leaseDurationSeconds": step % 3}, {"renewTime": None}])
         labels = rand.choice([{}] * 8 + [{"renewTime": str(step)}])
         try:
