@@ -256,8 +256,8 @@ class GcPauses:
 
 
 #: The garbage collector's thresholds: new objects that start a young collection, young collections that start a middle
-#: one, and middle collections that start a full one. Python's default of 700 causes hundreds of collections a second
-#: under load. With these values, a full collection examines about 20,000 new objects and takes 5 to 10 ms.
+#: one, and middle collections that start a full one. With these values, a full collection examines about 20,000 new
+#: objects and takes 5 to 10 ms.
 _THRESHOLDS: Final = (2_000, 3, 1)
 #: If a full collection takes longer than this, later ones skip the objects that it examined.
 _PAUSE_S_MAX: Final = 0.005
