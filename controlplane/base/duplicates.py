@@ -10,6 +10,7 @@ from typing import Final, NoReturn
 
 from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import exists
 from controlplane.base.volume_notes import volumes_in
 
 __all__ = ["DuplicateMachineError", "check_not_duplicate", "forget_duplicate", "mark_duplicate"]
@@ -29,7 +30,7 @@ def mark_duplicate(state_dir: Path, finding: str) -> NoReturn:
 
 def check_not_duplicate(state_dir: Path) -> None:
     """Raises DuplicateMachineError if the directory has the mark."""
-    if (state_dir / _MARK).exists():
+    if exists(state_dir / _MARK):
         raise _error(state_dir, (state_dir / _MARK).read_text(errors="replace"))
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.presence import glob
+
 __all__ = ["LINEAGE_FILE", "agent_trace", "release_agent"]
 
 #: Names the cluster to which the agent's pods and volumes belong.
@@ -15,7 +17,7 @@ _TRACES: Final = (LINEAGE_FILE, "ranges.json", "podips.json", "pods/*", "volumes
 
 def agent_trace(state_dir: Path) -> Path | None:
     """Return a file which shows that the agent has been a node of a cluster."""
-    found = (path for pattern in _TRACES for path in state_dir.glob(pattern))
+    found = (path for pattern in _TRACES for path in glob(state_dir, pattern))
     return next((path for path in found if path.name != "lost+found"), None)
 
 

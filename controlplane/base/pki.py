@@ -27,6 +27,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from controlplane.base.atomic_files import write_private, write_public
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject, kubelet
+from controlplane.base.presence import exists
 from controlplane.base.revocations import REVOKED_PREFIX, Revocations
 
 __all__ = [
@@ -79,7 +80,7 @@ class KeyPair:
 
 def complete_pair(certificate: Path, key: Path) -> None:
     """Finish an interrupted :meth:`KeyPair.save` that has already replaced the key. Raises ConfigError."""
-    if _pending(certificate).exists() and key.exists():
+    if exists(_pending(certificate)) and exists(key):
         pending, public = _read(_pending(certificate)), _private_key(_read(key)).public_key()
         if x509.load_pem_x509_certificate(pending).public_key() == public:
             write_public(certificate, pending)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.atomic_files import replace_file
+from controlplane.base.presence import exists, glob
 
 __all__ = ["OWNERS_PROGRAMS", "OWNER_ONLY_LABEL", "Sharing"]
 
@@ -29,7 +30,7 @@ class Sharing:
     @property
     def is_recorded(self) -> bool:
         """Whether :meth:`record` was ever called for this folder."""
-        return self._record.exists()
+        return exists(self._record)
 
     def record(self, reason: str) -> None:
         """Record that somebody else has access. The first reason is kept. Raises OSError."""
@@ -38,4 +39,4 @@ class Sharing:
 
     def certified_users(self) -> list[str]:
         """Return the other users whose certificates are in the folder."""
-        return sorted(path.stem for path in self._certificates.glob("*.crt") if path.stem not in OWNERS_PROGRAMS)
+        return sorted(path.stem for path in glob(self._certificates, "*.crt") if path.stem not in OWNERS_PROGRAMS)

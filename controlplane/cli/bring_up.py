@@ -23,6 +23,7 @@ import click
 from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.presence import exists
 from controlplane.cli.common import err
 from controlplane.cli.local_archive import refuse_plain_archive, with_recipients
 from controlplane.cli.old_access import decide_for_local, fail_unless_granted
@@ -100,7 +101,7 @@ async def bring_up(
     if is_new:
         refuse_plain_archive(wanted)
         LocalCluster(root, wanted).check_ports()
-    before_us = root.exists()
+    before_us = exists(root)
     cluster = _open_or_create(root, wanted)
     if archive_recipients is not None:
         cluster.become(with_recipients(cluster.spec, archive_recipients))

@@ -14,6 +14,7 @@ from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
+from controlplane.base.presence import exists
 from controlplane.cli.certs_revoke import common_names, revoke_in_cluster
 from controlplane.cli.certs_roles import bind_role, namespace_of_role
 from controlplane.cli.certs_sharing import share_local_cluster
@@ -218,7 +219,7 @@ async def user(
         _refuse_other_cluster(context)
     servers = {}
     if kubeconfig is not None:
-        if kubeconfig.exists():  # the file may contain the user's other clusters
+        if exists(kubeconfig):  # the file may contain the user's other clusters
             raise ConfigError(f"{kubeconfig} exists: use another file name, or remove the file first")
         servers = await _servers(settings_of(context))
     pki = _authority(context)

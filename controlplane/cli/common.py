@@ -18,6 +18,7 @@ from rich.console import Console
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.presence import exists
 from controlplane.base.rand import SystemRand
 from controlplane.base.text import printable
 from controlplane.cli.reach import PATIENCE_S, obstacle
@@ -353,7 +354,7 @@ class CliSettings:
 
         if (cluster := self.folder or find_folder()) is not None:
             return pki.Pki(cluster / pki.FOLDER)
-        if not Path(pki.FOLDER).exists() and os.access(default_folder() / "machine.json", os.R_OK):
+        if not exists(Path(pki.FOLDER)) and os.access(default_folder() / "machine.json", os.R_OK):
             return pki.Pki(default_folder() / pki.FOLDER)
         return pki.Pki(Path(pki.FOLDER))
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 import quarterdeck
+from controlplane.base.presence import exists
 from controlplane.cli.common import err, fail
 
 __all__ = ["included_folder", "write_files"]
@@ -29,7 +30,7 @@ def write_files(source: Path, files: Iterable[Path], folder: Path) -> list[Path]
     for file in sorted(files):
         target, contents = folder / file.relative_to(source), file.read_bytes()
         try:
-            if not target.exists():
+            if not exists(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
                 target.write_bytes(contents)
             elif target.read_bytes() != contents:

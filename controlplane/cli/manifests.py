@@ -15,6 +15,7 @@ from typing import Any
 from controlplane.api.codec import load_manifests
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB
+from controlplane.base.presence import glob
 from controlplane.base.text import TextError, read_text
 from controlplane.cli.common import api_error_text
 from controlplane.client import ApiError
@@ -137,7 +138,7 @@ def _files(paths: Iterable[str | Path], recursive: bool, faults: list[str]) -> I
             if not where.is_dir():
                 yield str(where), where
                 continue
-            inside = where.rglob("*") if recursive else where.iterdir()
+            inside = glob(where, "**/*") if recursive else where.iterdir()
             files = sorted(file for file in inside if file.suffix.lower() in _SUFFIXES and not file.is_dir())
         except OSError as error:
             faults.append(f"cannot read {error.filename or path}: {error.strerror}")

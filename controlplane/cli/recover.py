@@ -11,6 +11,7 @@ import click
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.base.options import split_address
+from controlplane.base.presence import exists
 from controlplane.cli.common import coroutine, err
 from controlplane.cli.options import confirm, destructive_options, has_terminal
 from controlplane.diagnosis.timeline import note_offline
@@ -46,7 +47,7 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
     """
     survivors = []
     for data_dir in data_dirs:
-        if (data_dir / REVISION_FILE).exists():
+        if exists(data_dir / REVISION_FILE):
             raise ConfigError(
                 f"{data_dir} belongs to a replica on etcd, which needs no majority: start it, or repair etcd"
             )

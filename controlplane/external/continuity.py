@@ -21,6 +21,7 @@ from controlplane.api.stored.objects import mod_compare, put_op
 from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import Code, ConfigError, StatusError, StoreChangedError
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
+from controlplane.base.presence import exists
 from controlplane.base.rand import Rand
 from controlplane.external.config import REVISION_FILE
 from controlplane.external.connection import EtcdConnection, RawCall
@@ -157,7 +158,7 @@ class Continuity:
 
     def _load(self) -> tuple[int, int, int, str]:
         try:
-            if self._path is not None and self._path.exists():
+            if self._path is not None and exists(self._path):
                 revision, cluster_id, first_id, instance, *_ = self._path.read_text().split()
                 return int(revision), int(cluster_id, 16), int(first_id, 16), instance
         except (OSError, ValueError) as error:
@@ -179,7 +180,7 @@ class Continuity:
 def forget_cluster(data_dir: Path) -> None:
     """Let a stopped replica accept a snapshot of any cluster. It still knows its revision. Raises ConfigError."""
     path = data_dir / REVISION_FILE
-    if path.exists() and (words := path.read_bytes().split()):
+    if exists(path) and (words := path.read_bytes().split()):
         write_private(path, b" ".join([words[0], b"0", b"0", *words[3:]]))
 
 

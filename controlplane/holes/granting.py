@@ -14,6 +14,7 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import write_private
+from controlplane.base.presence import exists
 from controlplane.client import ApiClient, ApiError
 from controlplane.holes.grants import Grant
 from controlplane.kube.kinds import info_named
@@ -49,7 +50,7 @@ async def _write(client: ApiClient, grant: Grant) -> None:
 
 def has_decided(folder: Path) -> bool:
     """Whether :func:`save_grants` was ever called for this folder."""
-    return (folder / _FILE).exists()
+    return exists(folder / _FILE)
 
 
 def save_grants(folder: Path, grants: Sequence[Grant]) -> None:

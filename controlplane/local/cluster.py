@@ -45,6 +45,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.log_files import LOG_FILE_VARIABLE
 from controlplane.base.options import split_address
 from controlplane.base.plaintext import INSECURE_VARIABLE
+from controlplane.base.presence import exists, is_dir, is_file
 from controlplane.base.private_files import write_private_text
 from controlplane.base.signals import STOP_S
 from controlplane.local import etcd, hints, native, pods, ports, programs
@@ -139,7 +140,7 @@ class LocalCluster:
     @staticmethod
     def exists(root: Path) -> bool:
         """Whether the folder contains a cluster, running or not."""
-        return (root / "cluster.json").is_file()
+        return is_file(root / "cluster.json")
 
     # -- certificates --------------------------------------------------------------------------------------------
 
@@ -400,7 +401,7 @@ class LocalCluster:
     def _cloud_config(self) -> Path:
         """Return the configuration file of the local cloud provider, which users may change."""
         path = self.root / "cloud.yaml"
-        if not path.exists():
+        if not exists(path):
             write_private_text(path, f"loadBalancers: {self.spec.load_balancers}\ninstances: cluster.json\n")
         return path
 
@@ -569,7 +570,7 @@ class LocalCluster:
         """Move a stopped member's data to a new folder beside its own. Return that folder, or None if there was no
         data."""
         name = directory.name
-        if not directory.is_dir() or not any(directory.iterdir()):
+        if not is_dir(directory) or not any(directory.iterdir()):
             return None
         taken = {path.name for path in directory.parent.iterdir()}
         kept = next(path for n in count(1) if (path := directory.with_name(f"{name}-old-{n}")).name not in taken)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.presence import exists
 from controlplane.external.config import INSTALLATION_FILE
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.replaced import save_kept_state
@@ -21,9 +22,9 @@ def stopped_installation(cluster: LocalCluster, say: Callable[[str], None]) -> I
     folders = [cluster.replica_dir(one.name) for one in cluster.spec.replicas]
     try:
         if cluster.spec.store:
-            copies = (Installation.read(path) for one in folders if (path := one / INSTALLATION_FILE).exists())
+            copies = (Installation.read(path) for one in folders if exists(path := one / INSTALLATION_FILE))
             return max(copies, key=lambda one: one.revision, default=None)
-        if not (folders := [one for one in folders if (one / "wal").exists()]):
+        if not (folders := [one for one in folders if exists(one / "wal")]):
             return None
         for folder in folders:
             refuse_interrupted(folder)

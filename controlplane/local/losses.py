@@ -14,6 +14,7 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.lineage import agent_trace, release_agent
+from controlplane.base.presence import exists, glob
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 
@@ -131,15 +132,15 @@ def _data_folders(cluster: LocalCluster) -> dict[str, Path]:
 
 def _has_data(folder: Path) -> bool:
     """Whether a folder has our log, that of etcd, or the address of the store to which the cluster has moved."""
-    return any((folder / name).exists() for name in ("wal", "member", "store.json"))
+    return any(exists(folder / name) for name in ("wal", "member", "store.json"))
 
 
 def _trace(cluster: LocalCluster) -> Path | str | None:
     """Return something that exists only after a cluster has served. Raises StorageError."""
-    for state_dir in sorted((cluster.root / "nodes").glob("*")):
+    for state_dir in sorted(glob(cluster.root / "nodes", "*")):
         if (path := agent_trace(state_dir)) is not None:
             return path
-    if (kubeconfig := cluster.root / "kubeconfig").exists():
+    if exists(kubeconfig := cluster.root / "kubeconfig"):
         return kubeconfig
     if not cluster.archive_location:
         return None

@@ -39,6 +39,7 @@ from controlplane.base.pki import (
     split_certificates,
     write_public,
 )
+from controlplane.base.presence import glob, is_file
 from controlplane.base.revocations import Revocations
 from controlplane.transport.tls import TlsFiles, revoked_names_of
 
@@ -94,11 +95,11 @@ class Pki:
         authority = Authority.create("quarterdeck-ca", now_ms=made._clock.wall_ms(), days=days)
         now_s = made._clock.wall_ms() / 1000
         old = [pem for pem, found in made._authorities() if found.not_after_s > now_s] if made.exists else []
-        if made.revoked.is_file():  # if there are revocation lists, every authority needs one
+        if is_file(made.revoked):  # if there are revocation lists, every authority needs one
             with_new = made.revoked.read_bytes() + authority.revoke((), now_ms=made._clock.wall_ms())
             write_public(made.revoked, with_new)
         KeyPair(b"".join((authority.pair.certificate, *old)), authority.pair.key).save(made.ca, made._ca_key)
-        if not made.admin.cert.is_file():
+        if not is_file(made.admin.cert):
             made.issue(ADMIN)
         return made
 
@@ -132,7 +133,7 @@ class Pki:
         authority = self._authority()
         if not authority.issued(path.read_bytes()):
             raise ConfigError(f"{path}: not a certificate of this CA")
-        known = authority.revoked(self.revoked.read_bytes()) if self.revoked.is_file() else set()
+        known = authority.revoked(self.revoked.read_bytes()) if is_file(self.revoked) else set()
         known.add(self._read(path).serial)
         write_public(self.revoked, authority.revoke(sorted(known), now_ms=self._clock.wall_ms()))
         path.with_suffix(".key").unlink(missing_ok=True)
@@ -161,7 +162,7 @@ class Pki:
     @property
     def exists(self) -> bool:
         """Whether there is an authority."""
-        return self.ca.is_file()
+        return is_file(self.ca)
 
     @property
     def admin(self) -> TlsFiles:
@@ -184,7 +185,7 @@ class Pki:
     def reissue(self, identity: Identity, names: Sequence[str], *, days: int = LEAF_DAYS) -> IssuedCertificate:
         """Like :meth:`issue`, but the successor of a revoked certificate is revoked too. The exception is the
         administrator, whose certificate every machine needs."""
-        if identity == ADMIN or not (path := self.files(identity).cert).is_file():
+        if identity == ADMIN or not is_file(path := self.files(identity).cert):
             return self.issue(identity, names, days=days)
         return self._issue(identity, names, days, Revocations({identity.common_name: self._read(path).generation}))
 
@@ -201,7 +202,7 @@ class Pki:
     def ensure(self, identity: Identity, names: Sequence[str], *, left_days: int = 30) -> TlsFiles:
         """Return the files of ``identity``. They are created if they are missing, and renewed if they are due."""
         files = self.files(identity)
-        if not (files.cert.is_file() and files.key.is_file()) or self.is_due(files.cert, left_days=left_days):
+        if not (is_file(files.cert) and is_file(files.key)) or self.is_due(files.cert, left_days=left_days):
             self.reissue(identity, names)
         return files
 
@@ -228,7 +229,7 @@ class Pki:
         """Make the newest authority and its revocation list valid, if they were made while the clock was ahead. Return
         whether a file has changed. Raises ConfigError."""
         old, now_ms = self._authority(), self._clock.wall_ms()
-        lists = self.revoked.read_bytes() if self.revoked.is_file() else b""
+        lists = self.revoked.read_bytes() if is_file(self.revoked) else b""
         new, new_lists = old.backdated(now_ms), old.backdate_list(lists, now_ms)
         if new is not old:
             write_public(self.ca, b"".join((new.pair.certificate, *(pem for pem, _ in self._authorities()[1:]))))
@@ -244,15 +245,15 @@ class Pki:
     def all(self) -> list[IssuedCertificate]:
         """Return every certificate, with the authorities first."""
         parts = [self.admin.cert]
-        parts += [path for group in _GROUPS.values() for path in sorted((self.folder / group).glob("*.crt"))]
+        parts += [path for group in _GROUPS.values() for path in sorted(glob(self.folder / group, "*.crt"))]
         authorities = [IssuedCertificate(self.ca, found) for _, found in self._authorities()] if self.exists else []
-        return authorities + [IssuedCertificate(path, self._read(path)) for path in parts if path.is_file()]
+        return authorities + [IssuedCertificate(path, self._read(path)) for path in parts if is_file(path)]
 
     def users(self, issued_before_ms: float = math.inf) -> list[Identity]:
         """Return the users whose certificates in this folder are valid now, except the administrator."""
         now_s = self._clock.wall_ms() / 1000
         revocations = self.revocations()
-        certificates = map(self._read, sorted((self.folder / _GROUPS[IdentityKind.USER]).glob("*.crt")))
+        certificates = map(self._read, sorted(glob(self.folder / _GROUPS[IdentityKind.USER], "*.crt")))
         return [
             one.identity
             for one in certificates

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.presence import glob
 from controlplane.local.cluster import LocalCluster
 
 __all__ = ["keep_data", "next_folder", "save_kept_state"]
@@ -35,13 +36,13 @@ def keep_data(cluster: LocalCluster) -> None:
         for directory in directories:
             if entries := list(directory.glob("*")):
                 kept.mkdir(mode=0o700, exist_ok=True)
-                if directory.is_mount():
+                if directory.is_symlink() or directory.is_mount():  # the data must stay on its disk
                     (kept / directory.name).mkdir()
                     for entry in entries:
                         shutil.move(entry, kept / directory.name)
                 else:
                     directory.rename(kept / directory.name)
-            elif directory.is_dir() and not directory.is_mount():
+            elif directory.is_dir(follow_symlinks=False) and not directory.is_mount():
                 directory.rmdir()  # etcd refuses to restore into an existing directory
     except OSError as error:
         raise StorageError(f"cannot keep the present data in {kept}: {error}", errno=error.errno or 0) from error
@@ -52,7 +53,7 @@ def save_kept_state(kept: Path, target: Path, say: Callable[[str], None]) -> Non
     from controlplane.recovery.lost_quorum import inspect, plan, save_state  # a slow import
 
     survivors = []
-    for log in sorted(kept.glob("*/wal")):
+    for log in sorted(glob(kept, "*/wal")):
         try:
             survivors.append(inspect(log.parent))
         except (ConfigError, CorruptStateError) as error:

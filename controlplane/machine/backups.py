@@ -27,6 +27,7 @@ from typing import Any, Final, Self
 
 from controlplane.base.atomic_files import TEMPORARY_PREFIX, make_folder, replacing, write_private
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.presence import exists, glob
 from controlplane.base.revocations import Revocations
 from controlplane.kube.backups import BackupSettings
 from controlplane.machine.rotation import RETIRED_FILE
@@ -133,7 +134,7 @@ class ClusterKeys:
         """Collect the settings and keys of a machine with a replica."""
         options = {"cluster_cidr": machine.cluster_cidr, "service_cidr": machine.service_cidr}
         paths = (pki_of(folder).folder / name for name in _PKI_FILES)
-        return cls(options | machine.cluster.encode(), {path.name: path.read_text() for path in paths if path.exists()})
+        return cls(options | machine.cluster.encode(), {path.name: path.read_text() for path in paths if exists(path)})
 
     @property
     def revocations(self) -> Revocations:
@@ -187,10 +188,10 @@ def save_keys(machine: MachineSettings, folder: Path) -> None:
     """Write the cluster's keys into the backups, unless they are unchanged. If an operator has moved the authority's
     key off this machine, it disappears here too. The keys of another authority are kept under another name, because the
     backups of an earlier cluster need them."""
-    if not (key := pki_of(folder).folder / BACKUP_KEY).exists():
+    if not exists(key := pki_of(folder).folder / BACKUP_KEY):
         encryption.generate_key_file(key)
     path, keys = backups_of(folder) / KEYS_FILE, ClusterKeys.of(machine, folder)
-    stored = path.read_bytes() if path.exists() else b""
+    stored = path.read_bytes() if exists(path) else b""
     if stored != keys.encode():
         if stored and json.dumps(keys.files.get("ca.crt", "")).encode() not in stored:
             write_private(path.with_name(f"{KEYS_FILE}.{sha256(stored).hexdigest()[:8]}"), stored)
@@ -288,7 +289,7 @@ def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
 
 def _copied_files(place: Path) -> list[str]:
     """Return the files of a copy. A manifest publishes its snapshot, and sorts after it."""
-    return sorted(filter(_COPIED.fullmatch, (str(path.relative_to(place)) for path in place.rglob("*"))))
+    return sorted(filter(_COPIED.fullmatch, (str(path.relative_to(place)) for path in glob(place, "**/*"))))
 
 
 async def fetch_copy(folder: Path, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:

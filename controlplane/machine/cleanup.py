@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import glob
 from controlplane.local.programs import environment
 from controlplane.machine.settings import MachineSettings, flag_value
 
@@ -19,7 +20,7 @@ _CLEANUP_S: Final = 300.0
 def check_runtime(state: Path, before: MachineSettings, after: MachineSettings) -> None:
     """Raise ConfigError if the machine has pods that an agent with the new settings would not find."""
     old, new = (flag_value(one.node_args, "--runtime") or "process" for one in (before, after))
-    if old != new and any(state.glob("pods/*")):
+    if old != new and any(glob(state, "pods/*")):
         raise ConfigError(
             f"the pods here use --runtime={old}, so nothing was changed. First drain this machine, run `qd server "
             "--stop-pods`, and stop it. Then repeat this command with --leave-pods"
@@ -28,7 +29,7 @@ def check_runtime(state: Path, before: MachineSettings, after: MachineSettings) 
 
 def remove_pods(state: Path, machine: MachineSettings) -> None:
     """Remove the pods that an agent has left running, or that it could not stop because it was killed."""
-    if not any(state.glob("pods/*")):
+    if not any(glob(state, "pods/*")):
         return
     command = [sys.executable, "-m", "node.cleanup", "--state-dir", str(state)]
     for flag in ("--runtime", "--cri-socket"):

@@ -19,6 +19,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.pki import Authority, Certificate, has_signed, read_certificate
+from controlplane.base.presence import exists, glob, is_file
 from controlplane.base.revocations import Revocations
 from controlplane.kube.objects import node_is_ready
 from controlplane.local.pki import ADMIN
@@ -104,11 +105,11 @@ class CertificateIssuer:
 
     def trusted_files(self, revocations: Revocations) -> dict[str, str]:
         """Return the files by which a machine checks the certificates of others."""
-        lists = self._pki.revoked.read_text() if self._pki.revoked.is_file() else ""
+        lists = self._pki.revoked.read_text() if is_file(self._pki.revoked) else ""
         retired = self._pki.folder / RETIRED_FILE
         return {
             "ca": self._pki.ca.read_text(), "revoked": lists, "revoked_names": revocations.encode().decode(),
-            "successors": load_proofs(self._folder), "retired": retired.read_text() if retired.exists() else "",
+            "successors": load_proofs(self._folder), "retired": retired.read_text() if exists(retired) else "",
         }  # fmt: skip
 
     async def endpoints(self) -> list[str]:
@@ -208,7 +209,7 @@ class CertificateIssuer:
                     self._folder, machine, Rotation.decode(body["rotation"]), body.get("key", ""), renew
                 )
         positions = {**self._positions, self._machine.name: position_of(self._folder)}
-        users = [path.stem for path in self._pki.folder.glob("users/*.crt")]
+        users = [path.stem for path in glob(self._pki.folder, "users/*.crt")]
         return {"positions": positions, "has_key": has_authority_key(self._folder), "users": users}
 
 

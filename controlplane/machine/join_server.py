@@ -43,6 +43,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.options import split_address
+from controlplane.base.presence import is_file
 from controlplane.base.process import version
 from controlplane.base.releases import refusal, why_too_old
 from controlplane.machine.api_address import cannot_hold, host_of, is_movable
@@ -333,7 +334,7 @@ class JoinServer:
         backup_key = self._ca.with_name(BACKUP_KEY)
         return {
             "ca_key": self._ca.with_suffix(".key").read_text(),
-            "backup_key": backup_key.read_text() if backup_key.is_file() else "",
+            "backup_key": backup_key.read_text() if is_file(backup_key) else "",
             "cluster_flags": without_default_backups(await self._cluster.flags(), self._folder),
             "etcd": etcd and MessageToDict(etcd),
         }

@@ -12,6 +12,7 @@ from typing import Any, Final
 from controlplane.base import identity
 from controlplane.base.duplicates import check_not_duplicate, mark_duplicate
 from controlplane.base.pki import issuers_of, read_certificate, signature_of, split_certificates
+from controlplane.base.presence import is_file
 from controlplane.local.pki import ADMIN
 from controlplane.machine.hardware import is_same_computer
 from controlplane.machine.newcomer import (
@@ -149,7 +150,7 @@ async def expulsion_of(folder: Path, machine: MachineSettings, *, asks_all: bool
     Raises:
         DuplicateMachineError: a replica with its name has taken its place while it was off.
     """
-    if not (own := pki_of(folder).files(machine.identities[0]).cert).is_file():
+    if not is_file(own := pki_of(folder).files(machine.identities[0]).cert):
         return None
     certificate = own.read_bytes()
     questions = [

@@ -16,6 +16,7 @@ from typing import Final
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StatusError
 from controlplane.base.lineage import agent_trace, release_agent
+from controlplane.base.presence import glob
 from controlplane.client import OperatorClient
 from controlplane.machine.backups import KEYS_FILE, archive_of
 from controlplane.machine.flags import merge_flags
@@ -41,7 +42,7 @@ def refuse_founding(folder: Path, machine: MachineSettings) -> None:
     """Raise ConfigError if a cluster has lived in this folder, or has written to the machine's archive. Blocks."""
     archive = archive_of(machine, folder)
     has_backups = bool(clusters_at(archive))
-    paths = (path for pattern in _TRACES for path in folder.glob(pattern))
+    paths = (path for pattern in _TRACES for path in glob(folder, pattern))
     if not (trace := archive if has_backups else next(paths, None) or agent_trace(folder / "node")):
         return
     source = shlex.quote(archive) if has_backups else "LOCATION"
@@ -106,7 +107,7 @@ def _set_aside(folder: Path, parts: tuple[str, ...], prefix: str, say: Callable[
     kept = folder / f"{prefix}-{SystemClock().wall_ms()}"
     try:
         for part in parts:
-            for path in [one for one in (folder / part).glob("*") if one.name != "lost+found"]:
+            for path in [one for one in glob(folder / part, "*") if one.name != "lost+found"]:
                 (kept / part).mkdir(mode=0o700, parents=True, exist_ok=True)
                 shutil.move(path, kept / part)
     except OSError as error:

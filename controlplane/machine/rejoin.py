@@ -25,6 +25,7 @@ from controlplane.base.duplicates import forget_duplicate
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.lineage import release_agent
 from controlplane.base.pki import issuers_of, read_certificate, split_certificates
+from controlplane.base.presence import exists
 from controlplane.base.rand import SystemRand
 from controlplane.base.revocations import Revocations
 from controlplane.base.system import sync_directory
@@ -70,7 +71,7 @@ def is_own_token(folder: Path, token: JoinToken) -> bool:
 
 def _retired(folder: Path) -> list[bytes]:
     path = pki_of(folder).folder / RETIRED_FILE
-    return split_certificates(path.read_bytes()) if path.exists() else []
+    return split_certificates(path.read_bytes()) if exists(path) else []
 
 
 async def readmit(
@@ -86,7 +87,7 @@ async def readmit(
         JoinError, ConfigError
     """
     used = pki_of(folder).folder / _REJOINED_FILE
-    is_forced = is_forced and not (used.exists() and used.read_text() == token.id)
+    is_forced = is_forced and not (exists(used) and used.read_text() == token.id)
     try:
         met = await verify_machine(where, token, SystemClock())
         _, digest = await identify(met.entrance, met.authorities, check_address=False)
@@ -162,7 +163,7 @@ async def _is_refused(folder: Path, machine: MachineSettings, met: TrustedMachin
     if answer is None:
         return False
     known = pki.revocations().generation_of(identity.MEMBER_PREFIX + machine.name)
-    if (read_certificate(own.read_bytes()).generation if own.exists() else known) < answer["generation"]:
+    if (read_certificate(own.read_bytes()).generation if exists(own) else known) < answer["generation"]:
         return True
     if machine.client in answer["endpoints"] or (not machine.started and etcd_of(folder)):  # it registers itself
         return False

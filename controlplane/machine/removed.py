@@ -8,6 +8,7 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import write_private
+from controlplane.base.presence import exists, glob
 from controlplane.base.system import sync_directory
 from controlplane.base.volume_notes import volumes_in
 from controlplane.local.processes import ProcessError
@@ -45,7 +46,7 @@ class MachineRemovedError(ProcessError):
 
 def is_removed(folder: Path) -> bool:
     """Whether the machine has learned of its removal."""
-    return (folder / _MARK).exists()
+    return exists(folder / _MARK)
 
 
 def delete_keys(folder: Path) -> None:
@@ -53,7 +54,7 @@ def delete_keys(folder: Path) -> None:
     try:
         mark_removed(folder)
     finally:  # also on a full disk
-        for path in (*pki_of(folder).folder.rglob("*.key"), folder / "kubeconfig", backups_of(folder) / KEYS_FILE):
+        for path in (*glob(pki_of(folder).folder, "**/*.key"), folder / "kubeconfig", backups_of(folder) / KEYS_FILE):
             path.unlink(missing_ok=True)
         with suppress(ConfigError):  # the file is damaged
             if etcd_of(folder) is not None:

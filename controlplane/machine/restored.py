@@ -16,6 +16,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import write_private
+from controlplane.base.presence import exists, is_dir
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, ConflictError, GrpcClient, NotFoundError
 from controlplane.client.backup_objects import (
     backup_in,
@@ -123,7 +124,7 @@ def plan_recovery(
         (one for one in volumes if one and is_local(one) and one.status.phase == "Bound"), key=claim_of
     ):
         node, backup = node_of(volume), current_backup(volume, backups)
-        if node in survivors or (node == name and (folder / "node" / "volumes" / handle_of(volume)).is_dir()):
+        if node in survivors or (node == name and is_dir(folder / "node" / "volumes" / handle_of(volume))):
             lines.append(f"volume {claim_of(volume)}: keeps its files on {node}")
         elif backup is None:
             lines.append(
@@ -153,7 +154,7 @@ def plan_recovery(
 async def finish_recovery(folder: Path, endpoint: str, say: Callable[[str], None], clock: Clock) -> None:
     """Carry out the plan in a machine's folder, if there is one. ``endpoint`` is its replica."""
     path, said = folder / _FILE, ""
-    if not path.exists():
+    if not exists(path):
         return
     if (recovery := VolumeRecovery.decode(path.read_text())) is None:
         raise ConfigError(f"{path} is damaged; remove it, and run `qd backup move` for each lost node")

@@ -21,6 +21,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity
 from controlplane.base.pki import Authority, KeyPair, read_certificate, split_certificates
+from controlplane.base.presence import exists, is_file
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.succession import prove_successor
 
@@ -128,7 +129,7 @@ async def follow_rotation(
     if not read_certificate(new).is_valid_at(SystemClock().wall_ms() / 1000):
         raise ConfigError("the new CA is not valid yet: set the clocks of all machines")
     old = b"".join(one for one in split_certificates(pki.ca.read_bytes()) if one != new)
-    if pki.revoked.is_file():
+    if is_file(pki.revoked):
         _append_once(pki.revoked, rotation.revocation_list.encode())
     if rotation.step is RotationStep.TRUST:
         _append_once(pki.ca, new)
@@ -161,6 +162,6 @@ async def _use_newest_authority(
 
 
 def _append_once(path: Path, pem: bytes) -> None:
-    present = path.read_bytes().rstrip() + b"\n" if path.exists() else b""
+    present = path.read_bytes().rstrip() + b"\n" if exists(path) else b""
     if pem not in present:
         write_public(path, present + pem)

@@ -14,6 +14,7 @@ from controlplane.base.atomic_files import write_private
 from controlplane.base.clock import Clock
 from controlplane.base.identity import MEMBER_PREFIX
 from controlplane.base.pki import CA_DAYS, Authority
+from controlplane.base.presence import exists
 from controlplane.base.revocations import JOIN_TOKENS, SIGNING_KEYS, Revocations
 from controlplane.client.backup_objects import list_objects
 from controlplane.diagnosis.maintenance import MaintenanceKind
@@ -127,7 +128,7 @@ class AuthorityRotation:
 
     def _saved_plan(self) -> dict[str, Any]:
         path = self._pki.folder / _PLAN_FILE
-        return json.loads(path.read_bytes()) if path.exists() else {}
+        return json.loads(path.read_bytes()) if exists(path) else {}
 
     def _recall_options(self, lock: MaintenanceLock) -> None:
         """The store has the options for all machines. The plan keeps them through any restore."""

@@ -37,6 +37,7 @@ from controlplane.base.listener import bind_http
 from controlplane.base.log_files import rotate
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
+from controlplane.base.presence import is_dir
 from controlplane.base.system import is_linux, is_shutting_down
 from controlplane.local.cluster import EVERY_NAME
 from controlplane.local.losses import DAMAGE
@@ -537,7 +538,7 @@ def has_lost_store(folder: Path, machine: MachineSettings) -> bool:
 
 def _has_store(data_dir: Path) -> bool:
     saved = load_store(data_dir)
-    return saved.HasField("etcd") or saved.move.is_committed or (data_dir / "wal").is_dir()
+    return saved.HasField("etcd") or saved.move.is_committed or is_dir(data_dir / "wal")
 
 
 def _child_runs(pid: int | None) -> bool:

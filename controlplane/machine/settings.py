@@ -38,6 +38,7 @@ from controlplane.base import identity
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.pki import write_private
+from controlplane.base.presence import exists, is_file
 from controlplane.config import DEFAULTS
 from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import ADMIN, FOLDER, Pki
@@ -246,7 +247,7 @@ class MachineSettings:
             values: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in raw.items()}
             values["leave_pods"] = not values.pop("stop_pods", False)
             path = folder / _SHARED_FILE
-            return cls(**values, cluster=ClusterSettings.decode(json.loads(path.read_bytes()) if path.exists() else {}))
+            return cls(**values, cluster=ClusterSettings.decode(json.loads(path.read_bytes()) if exists(path) else {}))
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -330,7 +331,7 @@ def backups_of(folder: Path) -> Path:
 def has_authority_key(folder: Path) -> bool:
     """Whether this machine can sign certificates. It cannot if it joined as a node without a replica, or if an operator
     has removed the key."""
-    return (folder / FOLDER / "ca.key").is_file()
+    return is_file(folder / FOLDER / "ca.key")
 
 
 def default_folder() -> Path:

@@ -15,6 +15,7 @@ from typing import Final
 from controlplane.base.atomic_files import write_public
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import has_signed, signature_of, split_certificates
+from controlplane.base.presence import exists
 from controlplane.machine.settings import pki_of
 
 __all__ = ["load_proofs", "prove_successor", "save_proofs", "successors_of"]
@@ -27,7 +28,7 @@ _PURPOSE: Final = b"quarterdeck 1 successor "
 
 def load_proofs(folder: Path) -> str:
     path = pki_of(folder).folder / _FILE
-    return path.read_text() if path.exists() else ""
+    return path.read_text() if exists(path) else ""
 
 
 def save_proofs(folder: Path, proofs: str) -> None:

@@ -16,6 +16,7 @@ from typing import Final
 
 from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import exists
 from controlplane.machine.settings import MachineSettings
 
 __all__ = ["FOLDER", "LIMIT_S", "begin", "check_refusal", "end", "is_open", "is_refused", "take_back"]
@@ -36,11 +37,11 @@ def begin(folder: Path, before: MachineSettings, after: MachineSettings) -> None
 
 def is_open(folder: Path) -> bool:
     """Whether the machine has neither served with its new settings nor refused them."""
-    return (folder / FOLDER / "after").exists() and not is_refused(folder)
+    return exists(folder / FOLDER / "after") and not is_refused(folder)
 
 
 def is_refused(folder: Path) -> bool:
-    return (folder / FOLDER / "refusal").exists()
+    return exists(folder / FOLDER / "refusal")
 
 
 def end(folder: Path) -> None:

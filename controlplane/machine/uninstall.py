@@ -9,6 +9,7 @@ from typing import Final
 
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import is_dir
 from controlplane.machine import trial
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.etcd_access import etcd_of
@@ -48,7 +49,7 @@ def member_of(folder: Path, machine: MachineSettings, members: Sequence[Member])
         return next(iter(here), None)
     if etcd_of(folder) is not None:
         return next((one for one in here if one.name == machine.name), None)
-    if (folder / REPLICA / WAL_DIR).is_dir():
+    if is_dir(folder / REPLICA / WAL_DIR):
         with closing(RealDisk(folder / REPLICA)) as disk:
             if (owner := identity_on_disk(disk)) is not None:
                 return next((one for one in members if owner.member_id == one.ID), None)

@@ -33,6 +33,7 @@ from typing import Final
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.presence import exists
 from controlplane.base.system import sync_to_disk
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
@@ -366,7 +367,7 @@ def begin_moves(data_dir: Path, names: tuple[str, ...], backup: Path) -> None:
         _sync(data_dir)
         quarantine.impose(data_dir, _REASON + backup.name)
         for name in names:
-            if (data_dir / name).exists():
+            if exists(data_dir / name):
                 os.rename(data_dir / name, backup / name)
                 failpoints.hit("recover.old.after")
             _sync(backup)
@@ -414,9 +415,9 @@ def undo_moves(data_dir: Path, names: tuple[str, ...]) -> bool:
     try:
         for name in names:
             prepared = data_dir / WORKSPACE / name
-            if not prepared.exists():  # it was moved to the data directory
+            if not exists(prepared):  # it was moved to the data directory
                 os.rename(data_dir / name, prepared)
-            if (backup / name).exists():
+            if exists(backup / name):
                 os.rename(backup / name, data_dir / name)
             failpoints.hit("recover.undo.after")
         _sync(data_dir / WORKSPACE)

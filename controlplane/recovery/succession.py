@@ -15,6 +15,7 @@ from typing import Final
 from controlplane.base.atomic_files import write_private
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import exists
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.place import BackupPlace, credentials_in, moved_to, place_named
@@ -61,7 +62,7 @@ def note_location(data_dir: Path, named: BackupSettings) -> None:
 def noted_location(data_dir: Path) -> BackupSettings | None:
     """Return the location of :func:`note_location`, if there is one. Raises OSError."""
     path = data_dir / _NOTE
-    return BackupSettings.decode(path.read_text()) if path.exists() else None
+    return BackupSettings.decode(path.read_text()) if exists(path) else None
 
 
 def forget_location(data_dir: Path) -> None:

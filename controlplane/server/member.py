@@ -26,6 +26,7 @@ import grpc
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.options import split_address
+from controlplane.base.presence import is_dir
 from controlplane.config import ReplicaConfig
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.raft.config import MemberConfig
@@ -67,7 +68,7 @@ async def find_founding(
                 f"{config.name}; check --data-dir and --name"
             )
         return known
-    if (config.data_dir / "wal").is_dir():
+    if is_dir(config.data_dir / "wal"):
         return None  # the data was restored or is from version 0.1, and its log contains the rest
     if config.initial_cluster_state == "new":
         await _refuse_refounding(config, clock, credentials)

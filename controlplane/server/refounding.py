@@ -15,6 +15,7 @@ from typing import Final
 
 from controlplane.base.atomic_files import write_public
 from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.presence import exists
 from controlplane.config import ReplicaConfig
 from controlplane.raft.config import cluster_id_of
 
@@ -82,4 +83,4 @@ def _served_text(config: ReplicaConfig) -> bytes:
 
 
 def _has_served(config: ReplicaConfig, path: Path) -> bool:
-    return path.exists() and path.read_bytes() == _served_text(config)
+    return exists(path) and path.read_bytes() == _served_text(config)

@@ -36,6 +36,7 @@ from prometheus_client import Counter, Gauge
 from controlplane.base.clock import Clock, SystemClock, next_tick
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import Identity, IdentityError
+from controlplane.base.presence import is_file
 from controlplane.base.revocations import Revocations
 
 if TYPE_CHECKING:
@@ -148,7 +149,7 @@ def _context[C: ssl.SSLContext](context: C, files: TlsFiles, protocols: Sequence
         context.set_alpn_protocols(list(protocols))
     try:
         context.load_verify_locations(cafile=files.ca)
-        if files.revoked.is_file():
+        if is_file(files.revoked):
             context.load_verify_locations(cafile=files.revoked)
             context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
         context.load_cert_chain(files.cert, files.key)
@@ -180,7 +181,7 @@ def warn_if_open(port: str, host: str) -> None:
 
 
 def _authorities(files: TlsFiles) -> bytes:
-    return files.ca.read_bytes() + (files.revoked.read_bytes() if files.revoked.is_file() else b"")
+    return files.ca.read_bytes() + (files.revoked.read_bytes() if is_file(files.revoked) else b"")
 
 
 def _issuers(authorities: bytes, certificate: bytes) -> list[Certificate]:

@@ -9,6 +9,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.limits import MIB
+from controlplane.base.presence import exists
 from controlplane.base.restic import Restic, begin_step
 from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume
@@ -29,7 +30,7 @@ async def restore(
     """Create the directory of a volume. No pod can start before it exists, and it gets its name only when all files are
     on the disk. So an existing directory is the result of an earlier attempt."""
     source, target = job.source, volumes.path(job.handle)
-    if target.exists():
+    if exists(target):
         return
     keeps_holes = source.sparse and await restic.keeps_holes()
     if not keeps_holes and (free_bytes := shutil.disk_usage(target.parent).free) < source.size_bytes + _RESERVE_BYTES:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import is_file
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
@@ -71,7 +72,7 @@ class StaticPods:
             return False
         before, was_complete = self.pods, self.complete
         try:
-            paths = sorted(path for path in self._directory.iterdir() if path.name[0] != "." and path.is_file())
+            paths = sorted(path for path in self._directory.iterdir() if path.name[0] != "." and is_file(path))
             found = {path: self._read(path) for path in paths[:_FILES_MAX]}
         except OSError as error:
             if self.complete or not self._files:

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from controlplane.base.directories import put_link
+from controlplane.base.presence import exists
 from node.layout import Layout
 from node.runtime.base import ContainerConfig, CreateError, Mount
 
@@ -75,7 +76,7 @@ def mounts_of(layout: Layout, uid: str, config: ContainerConfig) -> Sequence[Mou
     kept = [Mount(str(path), path) for path in (own, Path(sys.prefix), Path(sys.base_prefix))]
     kept += [dataclasses.replace(one, path=str(one.source), inside="") for one in config.mounts]
     below = {one.path: one for one in kept if one.path.startswith(f"{_TMP}/")}
-    if config.run_as and config.run_as[0] and layout.claims(uid).exists() and (linked := layout.linked_volumes(uid)):
+    if config.run_as and config.run_as[0] and exists(layout.claims(uid)) and (linked := layout.linked_volumes(uid)):
         cover = [Mount(str(layout.persistent), layout.claims(uid)), *(Mount(str(path), path) for path in linked)]
         below = {one.path: one for one in cover} | below
     inner = [path for path in below if path != str(own) and own in Path(path).parents]

@@ -21,6 +21,7 @@ from typing import Final
 
 from controlplane.base.cancellation import despite_cancellation
 from controlplane.base.directories import is_mounted
+from controlplane.base.presence import glob
 from node.layout import Layout
 from node.rules.environment import ContainerConfigError
 from node.runtime.helper.linux import NOEXEC, NOSUID, mount
@@ -103,7 +104,7 @@ async def _format(layout: Layout, device: Path, fs_type: str, *, is_allowed: boo
 def _why_not_blank(layout: Layout, device: Path) -> str:
     """Return the reason why a device without a signature may have data. Empty if there is none."""
     try:
-        of_pods = (layout.persistent / RAW_DEVICES.folder).glob(f"*/*/{DEVICE_FILE}")
+        of_pods = glob(layout.persistent / RAW_DEVICES.folder, f"*/*/{DEVICE_FILE}")
         if device.stat().st_rdev in (one.stat().st_rdev for one in of_pods):
             return "a pod uses it with volumeMode Block"
         with open(os.open(device, os.O_RDONLY | os.O_EXCL), "rb") as file:  # fails if the kernel uses the device

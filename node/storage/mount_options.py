@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.presence import exists
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from node.layout import write_atomic
 
@@ -35,7 +36,7 @@ def save_restrictions(link: Path, restrictions: tuple[str, ...]) -> None:
 def saved_restrictions(link: Path) -> tuple[str, ...]:
     """Return the restrictions of a pod's volume. Raises OSError."""
     file = _file_of(link)
-    return tuple(file.read_text().split()) if file.exists() else ()
+    return tuple(file.read_text().split()) if exists(file) else ()
 
 
 def _file_of(link: Path) -> Path:

@@ -10,6 +10,7 @@ import click
 
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import exists
 from controlplane.cli.common import coroutine, err, fail
 from controlplane.cli.global_options import given_namespace
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
@@ -82,7 +83,7 @@ def _files(found: Contents, chosen: list[ObjectId], folder: Path) -> None:
         resource = f"{info.resource.partition('.')[0]}.{which.kind.partition('.')[2]}".rstrip(".")
         files.setdefault((which.namespace or CLUSTER_FOLDER, resource), []).append(which)
     try:
-        if folder.exists() and any(folder.iterdir()):
+        if exists(folder) and any(folder.iterdir()):
             raise ConfigError(
                 f"{folder} is not empty: use a new folder, so that old files are not mixed with the export"
             )

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.base.presence import glob
 from controlplane.cli.common import (
     EXIT_USAGE,
     CliSettings,
@@ -412,7 +413,7 @@ def _check_seed(path: Path, name: str, data_dir: Path, initial_cluster: str, clu
     seed = prepare_new_cluster(path, members=parse_initial_cluster(initial_cluster), cluster_token=cluster_token)
     if name not in (names := [member.name for member in seed.members]):
         raise ConfigError(f"{name!r} is not in the initial cluster ({', '.join(names)})")
-    if any(data_dir.glob("wal/*")) or any(data_dir.glob("snapshots/*")):
+    if any(glob(data_dir, "wal/*")) or any(glob(data_dir, "snapshots/*")):
         raise ConfigError(f"{data_dir} already holds data; restore into an empty directory")
 
 

@@ -12,6 +12,7 @@ from google.protobuf import json_format
 
 from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
+from controlplane.base.presence import exists
 from controlplane.base.system import sync_directory
 from controlplane.config import ReplicaConfig
 from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE, StoreConfig
@@ -74,7 +75,7 @@ def with_saved_store(config: ReplicaConfig) -> ReplicaConfig:
     if not saved.HasField("move"):
         for unused in config.data_dir.glob(seed_folder(config.data_dir, "*").name):
             shutil.rmtree(unused, ignore_errors=True)
-    if saved.HasField("etcd") and not (config.data_dir / FOUNDING_FILE).exists():
+    if saved.HasField("etcd") and not exists(config.data_dir / FOUNDING_FILE):
         write_private(config.data_dir / FOUNDING_FILE, FOUNDING_ON_ETCD)
     if saved.WhichOneof("choice") is None:
         return config
@@ -89,11 +90,11 @@ def _switch_files(data_dir: Path, move: PendingMove) -> None:
     after a crash at any step."""
     kept, seeded = data_dir / f"before-move-{move.id}", seed_folder(data_dir, move.id)
     for name in (WAL_DIR, SNAPSHOT_DIR, FOUNDING_FILE):
-        if (data_dir / name).exists() and (move.HasField("etcd") or (seeded / name).exists()):
+        if exists(data_dir / name) and (move.HasField("etcd") or exists(seeded / name)):
             kept.mkdir(mode=0o700, exist_ok=True)
             (data_dir / name).rename(kept / name)
             sync_directory(kept)
-        if (seeded / name).exists():
+        if exists(seeded / name):
             (seeded / name).rename(data_dir / name)
             sync_directory(seeded)
     for name in (REVISION_FILE, INSTALLATION_FILE):

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
+from controlplane.base.presence import exists
 from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
 from controlplane.kube.protections import app_armor_profile
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
@@ -305,7 +306,7 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
 def has_app_armor() -> bool:
     """Return whether the machine's kernel enforces AppArmor profiles."""
     enabled = Path("/sys/module/apparmor/parameters/enabled")
-    return enabled.exists() and enabled.read_text().startswith("Y")
+    return exists(enabled) and enabled.read_text().startswith("Y")
 
 
 def _capabilities(names: Sequence[str]) -> list[str]:

@@ -35,3 +35,13 @@ def test_each_restore_keeps_the_replaced_data_in_a_folder_of_its_own(
     for name in ("wal/log", ".hidden"):
         kept = [(cluster.root / f"before-restore-{number}" / data.name / name).read_text() for number in (1, 2)]
         assert kept == ["first", "second"]
+
+
+def test_a_data_directory_that_is_a_link_to_another_disk_stays_there(cluster: LocalCluster, tmp_path: Path) -> None:
+    link = cluster.replica_dir(cluster.spec.replicas[0].name)
+    (tmp_path / "disk" / "wal").mkdir(parents=True)
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.symlink_to(tmp_path / "disk")
+    keep_data(cluster)
+    assert (link.is_symlink(), list(link.iterdir())) == (True, [])
+    assert (cluster.root / "before-restore-1" / link.name / "wal").is_dir()
