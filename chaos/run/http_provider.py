@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import socket
-import ssl
 from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
@@ -19,6 +18,7 @@ from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.providers import HttpCall, is_json
 from chaos.run.trial import Trial
 from chaos.workload.url_client import BODY_BYTES_MAX, failure_reason
+from controlplane.base.https import verifying_context
 
 __all__ = ["send"]
 
@@ -84,7 +84,7 @@ async def send(trial: Trial, call: HttpCall) -> dict[str, JSON]:
 
 async def _attempt(trial: Trial, call: HttpCall) -> dict[str, JSON]:
     hosts, (connect_s, read_s) = _ClusterHosts(trial), call.timeouts_s
-    tls = ssl.create_default_context(cafile=call.verify_tls) if isinstance(call.verify_tls, str) else call.verify_tls
+    tls = verifying_context(cafile=call.verify_tls) if isinstance(call.verify_tls, str) else call.verify_tls
     connector = aiohttp.TCPConnector(resolver=hosts, socket_factory=hosts.socket_for, ssl=tls)
     timeout = aiohttp.ClientTimeout(total=max(_TOTAL_S, connect_s + read_s), connect=connect_s, sock_read=read_s)
     url, headers, data = _request(call)

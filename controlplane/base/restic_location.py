@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import logging
 import os
-import ssl
 import tempfile
 import urllib.error
 import urllib.request
@@ -15,6 +14,7 @@ from typing import Final
 from urllib.parse import parse_qsl, urlsplit
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.https import verifying_context
 
 __all__ = [
     "AUTHORITIES",
@@ -80,7 +80,7 @@ def with_actual_region(location: str, environment: Mapping[str, str]) -> Mapping
     url = urlsplit(address if address.startswith(("http://", "https://")) else f"https://{address}")
     bucket = f"{url.scheme}://{url.netloc}/{url.path.split('/')[1]}"
     try:
-        context = ssl.create_default_context(cadata=environment.get(AUTHORITIES)) if url.scheme == "https" else None
+        context = verifying_context(cadata=environment.get(AUTHORITIES)) if url.scheme == "https" else None
         request = urllib.request.Request(bucket, method="HEAD")  # noqa: S310 - HTTP or HTTPS
         answer = urllib.request.urlopen(request, timeout=_ASK_S, context=context)  # noqa: S310
     except urllib.error.HTTPError as refusal:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import ssl
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -15,8 +14,10 @@ import click
 
 from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
+from controlplane.base.https import verifying_context
 from controlplane.base.identity import LIMITED, METRICS_READERS, user
 from controlplane.base.pki import CA_DAYS
+from controlplane.base.presence import exists
 from controlplane.base.system import exit_unless_linux
 from controlplane.cli.common import EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, find_folder, settings_of
 from controlplane.cli.included_files import included_folder
@@ -122,7 +123,7 @@ def _write(folder: Path, contents: dict[str, bytes], *, force: bool) -> list[Pat
     """Write the files, and return their paths. Without ``force``, write nothing if an existing file differs."""
     files = {folder / name: data for name, data in contents.items()}
     try:
-        differing = [str(path) for path, data in files.items() if path.exists() and path.read_bytes() != data]
+        differing = [str(path) for path, data in files.items() if exists(path) and path.read_bytes() != data]
         if differing and not force:
             fail(f"existing files differ: {', '.join(differing)}; replace them with --force, or choose another folder")
         folder.mkdir(parents=True, exist_ok=True)
@@ -196,7 +197,7 @@ async def _api_address(settings: CliSettings) -> str:
 
 async def _http_status(url: str, ca: Path | None = None) -> int | None:
     """Return the status of a GET request, or None if there is no answer."""
-    tls = True if ca is None else ssl.create_default_context(cafile=ca)
+    tls = True if ca is None else verifying_context(cafile=ca)
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as session,

@@ -30,6 +30,8 @@ from typing import Any, Final
 from yarl import URL
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.https import verifying_context
+from controlplane.base.presence import exists
 from controlplane.kube.encoding.config_file import Section, read_settings
 from node.images.archive import get
 from node.images.names import HUB
@@ -88,10 +90,7 @@ class Endpoint:
         Raises:
             ConfigError: a certificate or key cannot be read.
         """
-        context = ssl.create_default_context()
-        # Verify as Go does, with every version of Python: accept authorities that `openssl req -x509` has made without
-        # a key usage, and trust an intermediate certificate in ca_file.
-        context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+        context = verifying_context()
         try:
             if ca_file := get(self.tls, "ca_file", str):
                 context.load_verify_locations(ca_file)
@@ -194,7 +193,7 @@ def load(file: Path | None) -> Registries:
     """
     places = (file, Path(os.environ[VARIABLE]) if os.environ.get(VARIABLE) else None, DEFAULT_FILE)
     try:
-        path = next((one for one in places if one is not None and one.exists()), None)
+        path = next((one for one in places if one is not None and exists(one)), None)
     except OSError as error:  # the agent may not read the folder
         raise ConfigError(f"{error.filename}: {error.strerror}") from error
     if path is None:

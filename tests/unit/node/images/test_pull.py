@@ -515,7 +515,7 @@ async def test_what_a_registry_says_cannot_forge_lines_of_a_log(node: Node, regi
     ("name", "why"),
     [
         ("example.com:99999/web", "example.com:99999 is not the address of a registry: Port out of range 0-65535"),
-        ("a..b/web", "https://a..b: encoding with 'idna' codec failed"),
+        ("a..b/web", "https://a..b: 'idna' codec can't encode"),
     ],
 )
 async def test_a_name_whose_registry_cannot_be_an_address_is_refused(node: Node, name: str, why: str) -> None:
