@@ -61,6 +61,8 @@ from google.protobuf.message import DecodeError
 from controlplane.base.atomic_files import replace_file
 from controlplane.base.directories import remove_tree
 from controlplane.base.errors import ConfigError
+from controlplane.base.json_limits import parse_json
+from controlplane.base.presence import is_dir
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["FORMAT_VERSION", "Layout", "UnsafeNameError", "read_json", "write_atomic", "write_json"]
@@ -247,7 +249,7 @@ class Layout:
 
     def pod_uids(self) -> list[str]:
         """Return the UIDs of all pods that have a directory."""
-        return sorted(path.name for path in self.pods.iterdir() if path.is_dir() and _SAFE.fullmatch(path.name))
+        return sorted(path.name for path in self.pods.iterdir() if is_dir(path) and _SAFE.fullmatch(path.name))
 
     def saved_pods(self) -> list[Pod]:
         """Return the pods as they were last assigned, except those whose files are damaged. Raises OSError."""
@@ -285,7 +287,7 @@ def write_json(path: Path, value: dict[str, Any], *, durable: bool = False) -> N
 def read_json(path: Path) -> dict[str, Any] | None:
     """Return the JSON object in a file. None if the file does not exist, or contains no JSON object."""
     try:
-        value = json.loads(path.read_bytes())
+        value = parse_json(path.read_bytes())
     except FileNotFoundError, ValueError:
         return None
     return value if isinstance(value, dict) else None

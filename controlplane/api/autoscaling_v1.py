@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.encoding.values import at
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -169,8 +170,8 @@ def _converted(obj: Unstructured, api_version: str, spec: Values, status: Values
 
 def _annotation(obj: Unstructured, name: str) -> Any:
     try:
-        return json.loads(obj.metadata.annotations.get(name, "null"))
-    except ValueError, RecursionError:
+        return parse_json(obj.metadata.annotations.get(name, "null"))
+    except ValueError:
         return None
 
 

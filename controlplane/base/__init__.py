@@ -14,10 +14,10 @@ the times of all failure detectors, and ``patience`` the rule by which they grow
 - Certificates: ``pki``, ``identity``, ``revocations``, ``key_loading``; two machines with one name: ``duplicates``.
 - Whether a local cluster has other users than its owner: ``sharing``.
 - The cluster of an agent's state directory: ``lineage``; a kubelet beside the agent: ``kubelet_files``.
-- Data: ``encoding``, ``compression``, ``text``, ``times``, ``markup``, ``regex``, ``yaml_limits``,
-  ``byte_limited_cache``.
+- Data: ``encoding``, ``compression``, ``text``, ``times``, ``markup``, ``regex``, ``json_limits``,
+  ``yaml_limits``, ``byte_limited_cache``.
 - Files and other programs: ``directories``, ``private_files``, ``atomic_files``, ``preallocation``, ``programs``,
-  ``whole_writes``, ``tether``, ``restic``.
+  ``presence``, ``whole_writes``, ``tether``, ``restic``.
 - Users without root: ``user_namespaces``, ``subordinate_ids``, ``memory_links``.
 
 Modules whose names end in "_helper" are small programs that run in their own process.

@@ -22,6 +22,7 @@ from typing import Final
 
 from controlplane.base.atomic_files import write_public
 from controlplane.base.errors import ConfigError
+from controlplane.base.json_limits import parse_json
 
 __all__ = ["JOIN_TOKENS", "REVOKED_NAMES_MAX", "REVOKED_PREFIX", "SIGNING_KEYS", "Revocations", "token_name"]
 
@@ -79,12 +80,12 @@ class Revocations:
     def decode(cls, data: bytes, where: str) -> Revocations:
         """Raises ConfigError."""
         try:
-            raw = json.loads(data)
+            raw = parse_json(data)
             if raw["version"] > _FORMAT:
                 raise ConfigError(f"{where} has format version {raw['version']}; use the newer program that wrote it")
             if not all(type(number) is int and 0 < number < 1 << 63 for number in raw["generations"].values()):
                 raise ValueError("a generation must be a positive number")
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise ConfigError(f"{where} is damaged ({error!r}); delete it, and the replicas restore it") from error
         return cls(raw["generations"])
 

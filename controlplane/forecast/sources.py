@@ -7,7 +7,6 @@ proxy listens in a private folder, and passes only GET requests for the lists in
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import shutil
 import subprocess
@@ -25,6 +24,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.text import decode_text
 from controlplane.forecast.objects import KINDS, ClusterObjects
 from controlplane.forecast.result import some
@@ -70,7 +70,7 @@ async def read_through_kubectl(options: Sequence[str]) -> ClusterObjects:
                         await _read_list(http, kind, found)
                 async with asyncio.timeout(_LIST_S), http.get("/version", allow_redirects=False) as answer:
                     if answer.status == 200:  # otherwise the nodes tell the version
-                        found.version = str(json.loads(await answer.read()).get("gitVersion", ""))
+                        found.version = str(parse_json(await answer.read()).get("gitVersion", ""))
             except TimeoutError:
                 raise NoAnswerError(f"the API server has not sent a whole list within {_LIST_S:g} s") from None
             except (aiohttp.ClientError, ValueError, DecodeError) as error:
@@ -129,7 +129,7 @@ def _read_page(body: bytes, kind: type[Any], items: list[Any], found: ClusterObj
         (raw,) = _fields(body[len(ENVELOPE) :], 2)
         items += map(kind.FromString, _fields(raw, 2))
         return str(getattr(ListMeta.FromString(b"".join(_fields(raw, 1))), "continue"))
-    if not isinstance(page := json.loads(body), dict) or "items" not in page:
+    if not isinstance(page := parse_json(body), dict) or "items" not in page:
         raise ValueError(f"{_path(kind)} is not a list")
     items += filter(None, (_message(kind, one, found) for one in page["items"] or ()))
     return str((page.get("metadata") or {}).get("continue") or "")
@@ -203,8 +203,8 @@ def _documents(file: Path) -> list[Any]:
             data = decode_text(data, str(file)).encode()
         data = _LOGS.sub(b"", data) if b"==== START" in data else data
         try:
-            return [json.loads(data)]
-        except ValueError, RecursionError:  # this parser is slower, but reads all other forms and explains errors
+            return [parse_json(data)]
+        except ValueError:  # this parser is slower, but reads all other forms and explains errors
             return load_yaml_documents(data, bytes_max=_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error

@@ -22,6 +22,7 @@ from itertools import product
 from typing import Any, Final, Self
 
 from controlplane.base import failure_timings
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim
@@ -90,8 +91,8 @@ class JsonRecord:
     def decode(cls, text: str) -> Self | None:
         """Return None if the text is empty or invalid."""
         try:
-            return cls.from_json(json.loads(text)) if text else None
-        except ValueError, RecursionError:
+            return cls.from_json(parse_json(text)) if text else None
+        except ValueError:
             return None
 
 

@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.options import split_address
 from controlplane.client.etcd_client import EtcdClient, Outcome
 from controlplane.machine.tokens import done
@@ -62,9 +63,9 @@ async def load_address(client: AddressKeys) -> str:
 
 def _address_in(answer: rpc_pb2.RangeResponse) -> str:
     try:
-        stored = json.loads(answer.kvs[0].value) if answer.kvs else {}
+        stored = parse_json(answer.kvs[0].value) if answer.kvs else {}
         return str(stored["address"]) if stored.get("cluster_id") == answer.header.cluster_id else ""
-    except ValueError, KeyError, AttributeError, RecursionError:
+    except ValueError, KeyError, AttributeError:
         log.warning("event=api_address_damaged key=%s", KEY.decode())
         return ""
 

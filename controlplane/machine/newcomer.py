@@ -28,8 +28,10 @@ from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.identity import IdentityKind
+from controlplane.base.json_limits import parse_json
 from controlplane.base.options import split_address
 from controlplane.base.pki import KeyPair, read_certificate, write_private, write_public
+from controlplane.base.presence import exists
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.base.releases import why_too_old
@@ -189,7 +191,7 @@ def _request(token: JoinToken, machine: MachineSettings, folder: Path, intent: J
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
         "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
         "knows_etcd": True, "knows_revocations": True, "intent": intent, "build": version(),
-        "secret": secret.read_text() if secret.exists() else "",
+        "secret": secret.read_text() if exists(secret) else "",
     }  # fmt: skip
 
 
@@ -451,7 +453,7 @@ async def _call(
             length = int(next((field for field in fields if field.startswith("content-length:")), "").partition(":")[2])
             if length > _ANSWER_BYTES_MAX:
                 raise ValueError(f"the response is too large: {length} bytes")
-            answer = json.loads(await reader.readexactly(length))
+            answer = parse_json(await reader.readexactly(length))
     except (ssl.SSLError, ConnectionResetError, asyncio.IncompleteReadError) as error:
         raise JoinError(
             f"{entrance} closed the connection. This may be another port of the cluster: machines join at the first "
@@ -459,7 +461,7 @@ async def _call(
         ) from error
     except OSError as error:
         raise JoinError(f"no answer from {entrance}: {error!r}; run the command again, which is safe") from error
-    except (ValueError, IndexError, RecursionError, asyncio.LimitOverrunError) as error:
+    except (ValueError, IndexError, asyncio.LimitOverrunError) as error:
         raise JoinError(f"{entrance} does not answer like `qd server`: {error!r}") from error
     if status != 200:
         said = answer.get("error") if isinstance(answer, dict) else None

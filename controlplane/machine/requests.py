@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import Any, Final
 
 from aiohttp import web
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.identity import IdentityKind
+from controlplane.base.json_limits import parse_json
 from controlplane.base.pki import Certificate, read_certificate
 
 __all__ = ["RefusedError", "check_administrator", "json_body", "machine_certificate"]
@@ -47,10 +47,10 @@ def _certificate(request: web.Request) -> Certificate | None:
 async def json_body(request: web.Request) -> Any:
     try:
         async with asyncio.timeout(_BODY_S):
-            found = json.loads(await request.read())
+            found = parse_json(await request.read())
     except TimeoutError as error:
         raise RefusedError(f"the request was incomplete after {_BODY_S:g} s", 408) from error
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise RefusedError("want JSON", 400) from error
     if not isinstance(found, dict):
         raise RefusedError("must be a JSON object", 400)

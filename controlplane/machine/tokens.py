@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol, Self
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.pki import split_certificates
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
@@ -179,7 +180,7 @@ class StoredToken:
         """Parse the value of a key. Return None if it is no valid token or has a newer format. Any user of the etcd API
         can write keys here."""
         try:
-            raw: Any = json.loads(value)
+            raw: Any = parse_json(value)
             if raw["version"] != _FORMAT:
                 return None
             allows = tuple(str(one) for one in raw["allows"])
@@ -195,7 +196,7 @@ class StoredToken:
                 int(raw.get("ttl_s", 0)),
                 None if raw.get("used_by") is None else str(raw["used_by"]),
             )
-        except ValueError, TypeError, KeyError, RecursionError:
+        except ValueError, TypeError, KeyError:
             return None
 
 

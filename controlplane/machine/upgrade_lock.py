@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.rand import Rand
 from controlplane.client.etcd_client import Outcome
 from controlplane.machine.tokens import done, new_lease
@@ -90,6 +91,6 @@ class UpgradeLock:
 def _machine_in(value: bytes) -> str:
     """Return the machine's name from the value of the key. Any user of the etcd API can write an invalid value."""
     try:
-        return str(json.loads(value)["machine"])
-    except ValueError, TypeError, KeyError, RecursionError:
+        return str(parse_json(value)["machine"])
+    except ValueError, TypeError, KeyError:
         return "somebody unknown"

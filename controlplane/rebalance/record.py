@@ -7,6 +7,7 @@ import json
 from dataclasses import asdict, dataclass, replace
 from typing import Final, Self
 
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.pod_moves import RECORD
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 
@@ -35,11 +36,11 @@ class MoveRecord:
     def of(cls, replica_set: ReplicaSet) -> Self:
         """Read the record. A missing or damaged one is empty."""
         try:
-            values = json.loads(replica_set.metadata.annotations.get(RECORD, "{}"))
+            values = parse_json(replica_set.metadata.annotations.get(RECORD, "{}"))
             numbers = (max(0, int(values.get(name, 0))) for name in ("moves", "since_s", "failures", "failed_s"))
             moves, since_s, failures, failed_s = numbers
             return cls(moves, since_s, failures, failed_s, str(values.get("reason", "")))
-        except ValueError, TypeError, AttributeError, OverflowError, RecursionError:
+        except ValueError, TypeError, AttributeError, OverflowError:
             return cls()
 
     def encode(self) -> str:

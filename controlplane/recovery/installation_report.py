@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from controlplane.api.stored.encryption_at_rest import Encryption
+from controlplane.base.json_limits import parse_json
 from controlplane.base.text import printable
 from controlplane.kube.pod_moves import REBALANCE
 from controlplane.recovery.carry_over import is_condition
@@ -87,8 +87,8 @@ def shown_facts(installation: Installation, encryption: Encryption | None) -> di
 
 def _api_address(installation: Installation) -> str:
     for kv in installation.only(facts.API_ADDRESS).values():
-        with suppress(ValueError, TypeError, KeyError, RecursionError):  # machines ignore a damaged value too
-            if (stored := json.loads(kv.value))["cluster_id"] == installation.cluster_id:
+        with suppress(ValueError, TypeError, KeyError):  # machines ignore a damaged value too
+            if (stored := parse_json(kv.value))["cluster_id"] == installation.cluster_id:
                 return str(stored["address"])
     return ""
 

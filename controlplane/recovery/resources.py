@@ -7,7 +7,6 @@ Keys outside the resource API's prefix (``/registry/``) are compared as bytes. T
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +23,7 @@ from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.api.stored.storage import REGISTRY, decode, is_at_old_place, name_in_key, raw_message, read
 from controlplane.base.errors import Code
+from controlplane.base.json_limits import STORED_DEPTH_MAX, parse_json
 from controlplane.client.interface import ApiClient
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.encoding.values import at
@@ -176,9 +176,9 @@ def _kind_at(key: str, value: bytes) -> Kind | None:
     if "." not in place or len(rest) not in (2, 3) or check_path_segment(place) or check_path_segment(rest[0]):
         return None
     try:
-        said = json.loads(value)
+        said = parse_json(value, depth_max=STORED_DEPTH_MAX)
         api_version, name = said["apiVersion"], said["kind"]
-    except ValueError, RecursionError, KeyError, TypeError:
+    except ValueError, KeyError, TypeError:
         return None
     if not isinstance(name, str) or not name.isalnum() or not str(api_version).startswith(f"{place}/"):
         return None

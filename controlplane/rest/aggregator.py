@@ -28,6 +28,7 @@ from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.https import bundle_context
 from controlplane.base.identity import ADMINS
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
@@ -257,8 +258,8 @@ class Aggregator:
 def _status_message(body: bytearray) -> str:
     """The beginning of the message of a Status, or an empty string if the body is something else."""
     try:
-        return str(json.loads(body)["message"])[:300]
-    except KeyError, RecursionError, TypeError, ValueError:
+        return str(parse_json(body)["message"])[:300]
+    except KeyError, TypeError, ValueError:
         return ""
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from controlplane.api.destinations import unavailable
 from controlplane.base.errors import Code
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput, ExecStart, ForwardInput, ForwardOutput
 from controlplane.rest.spdy import FrameReader, FrameWriter, PingFrame, RstStream, SpdyError, StreamData, SynReply
@@ -118,14 +119,14 @@ async def run_command(
 def _exit_of(result: bytes) -> ExecOutput:
     """Read the Status on the error stream. Raises ApiError if the command could not run."""
     try:
-        status = json.loads(result)
+        status = parse_json(result)
         if status["status"] == "Success":
             return ExecOutput(exit_code=0)
         if status.get("reason") == "NonZeroExitCode":
             causes = {one["reason"]: one["message"] for one in status["details"]["causes"]}
             return ExecOutput(exit_code=int(causes["ExitCode"]))
         raise ApiError(Code.FAILED_PRECONDITION, str(status["message"])[:1000])
-    except (ValueError, LookupError, TypeError, RecursionError) as error:
+    except (ValueError, LookupError, TypeError) as error:
         raise unavailable("the kubelet closed the connection without the result of the command") from error
 
 

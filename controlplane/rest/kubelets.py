@@ -7,7 +7,6 @@ signs its serving certificate itself, so this certificate is not verified. kube-
 from __future__ import annotations
 
 import asyncio
-import json
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
@@ -19,6 +18,7 @@ from multidict import CIMultiDict
 
 from controlplane.api.destinations import Destinations, unavailable
 from controlplane.base.errors import Code
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.base.times import time_s
 from controlplane.kube.encoding.jsonpb import time_text
@@ -82,10 +82,10 @@ class Kubelets:
                     body += data
                     if len(body) > _SUMMARY_BYTES_MAX:
                         raise unavailable(f"the statistics of node {name} exceed {_SUMMARY_BYTES_MAX} bytes")
-            return api_pb2.UsageResponse(nodes=[_usage_of(name, json.loads(body))])
+            return api_pb2.UsageResponse(nodes=[_usage_of(name, parse_json(body))])
         except TimeoutError as error:
             raise unavailable(f"the kubelet of node {name} does not answer within {timeout_s:g} s") from error
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise unavailable(f"the kubelet of node {name} has no complete statistics") from error
 
     def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any]:

@@ -6,10 +6,10 @@ Hooks have Velero's format; see https://velero.io/docs/main/backup-hooks/. As in
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.json_limits import parse_json
 from controlplane.base.options import parse_duration_s
 from controlplane.kube.backups import GROUP
 from controlplane.kube.objects import BACKUP_HOOK
@@ -66,8 +66,8 @@ def _hook(pod: Pod, prefix: str) -> BackupHook | None:
 def _argv(text: str) -> tuple[str, ...]:
     """Parse a JSON array of strings. Any other text is the name of a program."""
     try:
-        words = json.loads(text) if text.startswith("[") else None
-    except ValueError, RecursionError:
+        words = parse_json(text) if text.startswith("[") else None
+    except ValueError:
         words = None
     return tuple(words) if words and all(isinstance(word, str) for word in words) else (text,)
 

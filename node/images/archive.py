@@ -14,7 +14,6 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
-import json
 import os
 import posixpath
 import re
@@ -32,6 +31,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, cast
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.json_limits import parse_json
 from node.images.names import InvalidNameError, full_name, name_of_file, without_tag
 from node.images.platforms import best_first, can_run, platform_here, platform_of
 
@@ -539,6 +539,6 @@ def _compare(data: bytes, digest: str, what: str) -> None:
 
 def _parsed(data: bytes, what: str) -> Any:
     try:
-        return json.loads(data)
-    except (ValueError, RecursionError) as error:
+        return parse_json(data)
+    except ValueError as error:
         raise ArchiveError(f"{what} is not valid JSON: {error}") from error

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import base64
 import binascii
-import json
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+from controlplane.base.json_limits import parse_json
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.names import HUB, repository_of
 
@@ -38,8 +38,8 @@ def credentials_for_repository(repository: str, secrets: Sequence[bytes]) -> lis
     found = []
     for secret in secrets:
         try:
-            value = json.loads(secret)
-        except ValueError, RecursionError:
+            value = parse_json(secret)
+        except ValueError:
             continue  # invalid configuration; the error of the pull reports that credentials are missing
         entries = value.get("auths", value) if isinstance(value, dict) else None
         for address, entry in (entries if isinstance(entries, dict) else {}).items():

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.text import printable
 from controlplane.kube.encoding.config_file import nearest, read_settings
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
@@ -92,8 +93,8 @@ def ask_helper(config: Any, host: str) -> cri.AuthConfig | None:
             said = f"exit status {done.returncode}"
         raise CredentialHelperError(f"{program} has failed: {printable(said[:_REASON_MAX])}")
     try:
-        answer = json.loads(done.stdout)
-    except ValueError, RecursionError:
+        answer = parse_json(done.stdout)
+    except ValueError:
         raise CredentialHelperError(f"{program}: its answer is not JSON") from None
     user, secret = get(answer, "Username", str), get(answer, "Secret", str)
     if not secret:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-import json
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
@@ -23,6 +22,7 @@ from weakref import WeakValueDictionary
 from controlplane.base.cancellation import TaskGroup, keep_cancellation, shielded
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.text import printable
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images import docker_config, registries
@@ -492,8 +492,8 @@ def _embedded(blob: _Blob) -> bytes | None:
 
 def _object(data: bytes, digest: str) -> dict[str, Any]:
     try:
-        value = json.loads(data)
-    except (ValueError, RecursionError) as error:
+        value = parse_json(data)
+    except ValueError as error:
         raise RegistryError(f"the manifest {digest} is not valid JSON: {error}") from error
     if not isinstance(value, dict) or not value.keys() & {"manifests", "config"}:
         raise RegistryError(f"the manifest {digest} has a form that is not supported, such as Docker's schema 1")

@@ -169,10 +169,7 @@ class PulledImages:
 
     def read_json(self, digest: str) -> Any:
         """Return the content of a stored configuration. None if it is missing or is not JSON."""
-        try:
-            return read_json(self._place(digest))
-        except RecursionError:
-            return None
+        return read_json(self._place(digest))
 
     def add(self, digest: str, data: bytes) -> None:
         """Store a small blob whose digest is verified already. Raises OSError."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-import json
 import re
 import ssl
 from collections.abc import AsyncIterator, Mapping
@@ -24,6 +23,7 @@ from yarl import URL
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.json_limits import parse_json
 from controlplane.base.text import printable
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.archive import get
@@ -364,8 +364,8 @@ async def _refusal(response: aiohttp.ClientResponse) -> str:
 
 def _parsed(data: bytes) -> Any:
     try:
-        return json.loads(data)
-    except ValueError, RecursionError:
+        return parse_json(data)
+    except ValueError:
         return None
 
 

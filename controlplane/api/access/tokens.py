@@ -20,6 +20,7 @@ from controlplane.api.request import Request
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.json_limits import parse_json
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.errors import ApiError, ConflictError, ErrorSubject, bad_request
 from controlplane.kube.names import check_path_segment
@@ -198,8 +199,8 @@ def _decoded(part: str) -> bytes:
 def _unpacked(part: str) -> dict[str, Any]:
     """Decode a part of a token. Raises ApiError: Unauthorized."""
     try:
-        values = json.loads(_decoded(part))
-    except (ValueError, RecursionError) as error:
+        values = parse_json(_decoded(part))
+    except ValueError as error:
         raise unauthorized() from error
     if not isinstance(values, dict):
         raise unauthorized()

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.ownership.fields import ChangedFields, Fields, Path, path_of, step_text
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.documents import DEPTH_MAX
 from controlplane.pb.k8s.meta_v1_pb2 import ManagedFieldsEntry, ObjectMeta
@@ -147,7 +148,7 @@ def read_entries(meta: Any) -> list[OwnerEntry]:
         if entry is None:
             try:
                 entry = _decoded(message)
-            except ValueError, RecursionError:
+            except ValueError:
                 return []
             _DECODED.keep(encoded, entry, len(encoded) + PATH_BYTES * len(entry.fields))
         found[entry.identity] = entry
@@ -191,7 +192,7 @@ def _fields_of(text: bytes) -> Fields:
     fields = _FIELDS_BY_TEXT.get(text)
     if fields is None:
         found: list[Path] = []
-        _collect(json.loads(text or b"{}"), (), found)
+        _collect(parse_json(text or b"{}"), (), found)
         fields = _FIELDS_BY_TEXT.keep(text, frozenset(found), len(text) + PATH_BYTES * len(found))
     return fields
 
@@ -213,7 +214,7 @@ def _known_step(step: str) -> str:
     if form[1:] != ":":
         raise ValueError("a step must have a prefix such as f:")
     if form in ("k:", "v:"):
-        value = json.loads(text)
+        value = parse_json(text)
         if form == "k:" and not isinstance(value, dict):
             raise ValueError("the keys of a list item must be a mapping")
         return form + step_text(value)

@@ -18,6 +18,7 @@ from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
 from controlplane.api.patches.patch import three_way_merge
 from controlplane.api.registry import Kind
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import ANNOTATIONS_BYTES_MAX
 from controlplane.kube.errors import bad_request
 
@@ -55,7 +56,7 @@ class Manifest:
         live = to_dict(old)
         annotations = live["metadata"].get("annotations", {})
         try:
-            original = json.loads(annotations.pop(LAST_APPLIED, "{}"))
+            original = parse_json(annotations.pop(LAST_APPLIED, "{}"))
         except ValueError:  # the annotation is damaged, so the last applied manifest is unknown
             original = {}
         merged = three_way_merge(original, dict(self.values), live, schema_of(self.kind))

@@ -6,10 +6,10 @@ same, so that no rollout starts. It is removed when the limit changes.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Final
 
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.objects import containers_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import ResourceRequirements
@@ -47,7 +47,7 @@ def _text(quantities: Mapping[str, Quantity], name: str) -> str | None:
 def _requests_written(obj: Deployment | ReplicaSet) -> dict[str, frozenset[str]] | None:
     """The resources that the last applied manifest requests, by container. None if there is no such manifest."""
     try:
-        spec = json.loads(obj.metadata.annotations.get(_LAST_APPLIED, ""))["spec"]["template"]["spec"]
+        spec = parse_json(obj.metadata.annotations.get(_LAST_APPLIED, ""))["spec"]["template"]["spec"]
         containers = [*(spec.get("initContainers") or ()), *(spec.get("containers") or ())]
         return {c["name"]: frozenset((c.get("resources") or {}).get("requests") or ()) for c in containers}
     except ValueError, LookupError, TypeError, AttributeError:  # there is no annotation, or it is damaged

@@ -29,6 +29,7 @@ from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import SystemClock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_request
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -212,7 +213,7 @@ def token_from(revision: int, start: bytes) -> str:
 
 
 def _held(token: str) -> tuple[Any, bytes]:
-    held = json.loads(base64.urlsafe_b64decode(token.encode()))
+    held = parse_json(base64.urlsafe_b64decode(token.encode()))
     return held["rv"], held["start"].encode(errors="surrogateescape")
 
 

@@ -13,7 +13,6 @@ resource version, and :func:`object_bytes` inserts the version into their ``meta
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping
 from functools import cache
@@ -25,6 +24,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from controlplane.api.registry import Kind
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code, QuarterdeckError
+from controlplane.base.json_limits import STORED_DEPTH_MAX, parse_json
 from controlplane.base.text import printable
 from controlplane.kube.encoding.unstructured import from_stored, to_stored
 from controlplane.kube.encoding.utf8 import is_utf8, parse_utf8
@@ -172,8 +172,8 @@ def version_in(value: bytes) -> str:
     if first := _VERSION_FIRST.match(value):
         return first[1].decode()
     try:
-        found = json.loads(value)["apiVersion"]
-    except ValueError, RecursionError, KeyError, TypeError:
+        found = parse_json(value, depth_max=STORED_DEPTH_MAX)["apiVersion"]
+    except ValueError, KeyError, TypeError:
         return ""
     return found if isinstance(found, str) else ""
 

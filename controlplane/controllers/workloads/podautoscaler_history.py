@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
+from controlplane.base.json_limits import parse_json
+
 __all__ = ["Recommendation", "ReplicaChange", "ScaleHistory"]
 
 #: A record has this many entries of each list. Older entries are merged, which can only delay scaling.
@@ -118,7 +120,7 @@ class ScaleHistory:
             ValueError: the record is malformed.
         """
         try:
-            values = json.loads(record)
+            values = parse_json(record)
             higher, lower, changes = (
                 [(now_s - _age_s(age), _count(count)) for age, count in values.get(name, ())[: _RECORDED_MAX + 2]]
                 for name in ("higher", "lower", "changes")
@@ -130,7 +132,7 @@ class ScaleHistory:
             if values["status"] == status and values["latest"] is not None:
                 made.latest = Recommendation(now_s, _count(values["latest"]))
                 made.higher, made.lower = ([Recommendation(*one) for one in entries] for entries in (higher, lower))
-        except (AttributeError, LookupError, OverflowError, RecursionError, TypeError) as error:
+        except (AttributeError, LookupError, OverflowError, TypeError) as error:
             raise ValueError(repr(error)) from error
         return made
 

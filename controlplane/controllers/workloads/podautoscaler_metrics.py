@@ -8,12 +8,12 @@ Metrics of the types Pods and Object come from ``custom.metrics.k8s.io``, and th
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from controlplane.api.columns import selector_text
+from controlplane.base.json_limits import parse_json
 from controlplane.client.caches import KindSource
 from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, MetricSample
 from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, PodUsage, parse_pod_metrics, samples_of
@@ -135,12 +135,12 @@ class MetricsClient:
         """Read a list and parse its items. Raises _NotServedError or ApiError."""
         for version in api.versions:
             try:
-                return parse(json.loads(await self._read(f"/apis/{api.group}/{version}/{path}")).get("items") or ())
+                return parse(parse_json(await self._read(f"/apis/{api.group}/{version}/{path}")).get("items") or ())
             except NotFoundError:
                 continue
             except ApiError as error:
                 raise bad_request(_failed(api, error.message)) from error
-            except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
+            except (AttributeError, KeyError, TypeError, ValueError) as error:
                 raise bad_request(_failed(api, f"the answer is not a list of metric values: {error!r}")) from error
         raise _NotServedError
 

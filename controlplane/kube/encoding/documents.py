@@ -22,6 +22,7 @@ import yaml
 
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.errors import Code
+from controlplane.base.json_limits import parse_json
 from controlplane.base.text import TextError, decode_text
 from controlplane.base.yaml_limits import check_yaml
 from controlplane.kube.errors import ApiError, bad_request
@@ -89,7 +90,7 @@ def load_json(text: str | bytes, repeated: list[str] | None = None, *, keep_floa
     if repeated is not None and isinstance(text, str) and _SURROGATE.search(text):
         text = _ESCAPE.sub(lambda found: found[1] or "\ufffd", text)
     try:
-        value = json.loads(text, **options)
+        value = parse_json(text, **options)
         escape = b"\\u" if isinstance(text, bytes) else "\\u"
         if repeated is None and (not text.isascii() or escape in text):  # type: ignore[operator]
             value = _whole(value)

@@ -27,6 +27,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from controlplane.base.json_limits import parse_json
 from controlplane.base.times import parse_time
 from controlplane.kube.encoding.documents import DEPTH_MAX, refuse_constant
 from controlplane.kube.encoding.presence import has_presence, is_inlined, is_kept_empty
@@ -158,20 +159,17 @@ def escaped_as_by_go(text: bytes) -> bytes:
 
 def _extension_to(message: Any) -> Any:
     try:
-        return json.loads(message.raw or b"null")
-    except (ValueError, RecursionError) as error:
+        return parse_json(message.raw or b"null")
+    except ValueError as error:
         raise bad_request(f"an object inside the object must be JSON: {error}") from error
 
 
 def fields_v1_values(raw: bytes) -> Any:
     """Parse the JSON of managed fields. Invalid JSON counts as no fields, because it must not make a list fail."""
     try:
-        return _STRICT_JSON.decode(raw.decode())
-    except ValueError, RecursionError:
+        return parse_json(raw.decode(), parse_constant=refuse_constant)
+    except ValueError:
         return {}
-
-
-_STRICT_JSON: Final = json.JSONDecoder(parse_constant=refuse_constant)
 
 
 @dataclass(frozen=True, slots=True)

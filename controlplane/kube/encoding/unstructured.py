@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from controlplane.base.cooperative import let_others_run
+from controlplane.base.json_limits import STORED_DEPTH_MAX, parse_json
 from controlplane.kube.encoding.documents import load_json, sorted_json
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, to_json
@@ -123,7 +124,7 @@ def from_stored(value: bytes, api_version: str, kind: str, message: type[Any] = 
     """
     let_others_run()
     try:
-        values = unpacked(value) if value.startswith(ENVELOPE) else json.loads(value)
+        values = unpacked(value) if value.startswith(ENVELOPE) else parse_json(value, depth_max=STORED_DEPTH_MAX)
     except ApiError as error:
         raise ValueError(error.message) from error
     return from_values(values, api_version, kind, message)

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
 from controlplane.base import compression
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.base.restic import ResticError
 
@@ -71,7 +72,7 @@ def parsing(what: str) -> Iterator[None]:
     """Turn the errors of invalid input into a ResticError."""
     try:
         yield
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, struct.error) as error:
+    except (ValueError, LookupError, TypeError, AttributeError, struct.error) as error:
         raise ResticError(f"{what} is damaged: {str(error)[:200]}") from error
 
 
@@ -97,8 +98,8 @@ class RepositoryKey:
     @classmethod
     def of_key_file(cls, data: bytes, password: str) -> Self:
         with parsing("a key of the repository"):
-            key_file = json.loads(data)
-            found = json.loads(cls._of_password(password, key_file).decrypt(base64.b64decode(key_file["data"])))
+            key_file = parse_json(data)
+            found = parse_json(cls._of_password(password, key_file).decrypt(base64.b64decode(key_file["data"])))
             return cls(b"".join(map(base64.b64decode, (found["encrypt"], found["mac"]["k"], found["mac"]["r"]))))
 
     def key_file(self, password: str) -> bytes:
@@ -138,7 +139,7 @@ class RepositoryKey:
             plain = self.decrypt(data)
             if len(plain) > bytes_max:
                 raise ValueError(f"it has more than {bytes_max} bytes")
-            return json.loads(_decompress(plain[1:], bytes_max) if plain[0] == _COMPRESSED else plain)
+            return parse_json(_decompress(plain[1:], bytes_max) if plain[0] == _COMPRESSED else plain)
 
 
 def document(value: object, *, compress: bool) -> bytes:
@@ -180,7 +181,7 @@ def content_of(blob: Blob, plain: bytes) -> bytes:
 def references_of(tree: bytes) -> set[bytes]:
     """Return the names of the blobs to which a tree refers."""
     with parsing("a directory of the backup"):
-        nodes = json.loads(tree, object_pairs_hook=_references_only).get("nodes", ())
+        nodes = parse_json(tree, object_pairs_hook=_references_only).get("nodes", ())
         names = {DATA + bytes.fromhex(part) for node in nodes for part in node.get("content", ())}
         names |= {tree_name(node["subtree"]) for node in nodes if "subtree" in node}
         if any(len(name) != 33 for name in names):

@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.base.restic import ResticError
 from controlplane.recovery.gateway import restic_format
@@ -76,7 +77,7 @@ class RepositoryView:
         root = self._repository.root_of(snapshot)
         ((blob, plain),) = next(self._repository.read_trees(index, [root]))
         with parsing(f"the snapshot {snapshot[:8]}"):
-            nodes = [node for node in json.loads(content_of(blob, plain))["nodes"] if node["name"] in handles]
+            nodes = [node for node in parse_json(content_of(blob, plain))["nodes"] if node["name"] in handles]
         # restic writes JSON without spaces. So it never takes this tree, which is not stored, for one of its own.
         top = json.dumps({"nodes": nodes}).encode()
         names = self._show_trees(index, restic_format.references_of(top))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
@@ -10,6 +9,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, form_warnings
 from controlplane.api.rules.core.quantities import round_up, validate_amount
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.field_errors import FieldErrors
@@ -110,8 +110,8 @@ def _validate_annotations(node: Node, faults: FieldErrors) -> None:
 
 def _json_or_text(text: str) -> Any:
     try:
-        return json.loads(text)
-    except ValueError, RecursionError:
+        return parse_json(text)
+    except ValueError:
         return text
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -10,6 +9,7 @@ from typing import Any, Final
 from controlplane.api.rules.core.pod_checks import all_containers, validate_relative_path
 from controlplane.api.rules.core.pod_scheduling import validate_tolerations
 from controlplane.api.rules.core.pod_security import validate_app_armor
+from controlplane.base.json_limits import parse_json
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import MIRROR_ANNOTATION, containers_of
@@ -56,9 +56,9 @@ def validate_pod_annotations(annotations: Mapping[str, str], spec: PodSpec, path
 def _validate_toleration_text(text: str, path: str, faults: FieldErrors) -> None:
     reader, spec = MessageReader(unknown=[]), PodSpec()
     try:
-        reader.read({"tolerations": json.loads(text)}, spec)
+        reader.read({"tolerations": parse_json(text)}, spec)
         is_readable = not reader.faults
-    except ValueError, RecursionError:
+    except ValueError:
         is_readable = False
     if is_readable:
         validate_tolerations(spec.tolerations, f"{path}.{_TOLERATIONS}", faults)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import Final, NoReturn
 
 from controlplane.api.rules.core.config_map import validate_frozen_data
+from controlplane.base.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_config_key
@@ -52,8 +52,8 @@ def validate_secret(secret: Secret, faults: FieldErrors) -> None:
 
 def _check_json_object(text: bytes) -> str | None:
     try:
-        value = json.loads(text.decode(errors="replace"), parse_constant=_refuse_constant)
-    except ValueError, RecursionError:
+        value = parse_json(text.decode(errors="replace"), parse_constant=_refuse_constant)
+    except ValueError:
         return "is not valid JSON"
     return None if value is None or isinstance(value, dict) else "must be a JSON object"
 

@@ -17,6 +17,7 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.client.etcd_client import Failed
+from controlplane.kube.encoding.unstructured import from_stored
 from controlplane.testing.cluster import Cluster
 from tests.unit.chaos.faults import rig
 
@@ -81,5 +82,5 @@ def test_values_are_empty_cut_off_of_another_kind_and_deep() -> None:
     assert b"ConfigMap" in pods[2]
     assert len(pods[3]) > 50_000
     jobs = [value for key, value in found.items() if key.startswith(b"/registry/jobs/")]
-    with pytest.raises(RecursionError):
-        json.loads(jobs[3])
+    with pytest.raises(ValueError, match="nested deeper"):
+        from_stored(jobs[3], "batch/v1", "Job")

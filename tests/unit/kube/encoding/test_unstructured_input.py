@@ -25,7 +25,7 @@ def secret(name: str, text: bytes, kind: str = "Secret") -> api_pb2.Object:
 
 @pytest.mark.parametrize("value", [
     {"data": {"a": "\ud800"}}, {"metadata": {"name": "odd", "namespace": "default", "labels": {"a": "\ud800"}}},
-    {"more": float("nan")}, {"more": float("inf")},
+    {"more": float("nan")}, {"more": float("inf")}, {"more": json.loads("[" * 1_000 + "]" * 1_000)},
 ])  # fmt: skip
 async def test_a_stored_value_that_no_client_could_read_is_left_out_of_lists(cluster: Cluster, value: dict) -> None:
     await cluster.api.create(api_pb2.CreateRequest(object=secret("good", b"{}")))
@@ -35,8 +35,11 @@ async def test_a_stored_value_that_no_client_could_read_is_left_out_of_lists(clu
 
 
 @pytest.mark.parametrize(
-    "text", [b"nonsense", b"[1]", b'{"a": NaN}', b'{"a": 1e999}', b'{"a": 1, "a": 2}', b"\xff", b"[" * 100_000]
-)
+    "text",
+    [b"nonsense", b"[1]", b'{"a": NaN}', b'{"a": 1e999}', b'{"a": 1, "a": 2}', b"\xff", b"[" * 100_000,
+     b'{"a":' * 5_000 + b"1" + b"}" * 5_000],
+    ids=lambda text: repr(text[:20]),
+)  # fmt: skip
 async def test_text_that_is_no_json_object_is_a_bad_request(cluster: Cluster, text: bytes) -> None:
     await cluster.api.create(api_pb2.CreateRequest(object=secret("there", b"{}")))
     for ask, request in (
