@@ -1,10 +1,10 @@
 module quarterdeck.invalid
 
-go 1.26.0
+go 1.27.0
 
 require (
-	go.yaml.in/yaml/v3 v3.0.4
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20261208174415-ec42e8b014cb
+	go.yaml.in/yaml/v3 v3.0.6
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261221170044-6871568f69e5
 	google.golang.org/grpc v1.86.0
 	google.golang.org/protobuf v1.36.12
 )
