@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -55,7 +56,7 @@ def _commit() -> str:
 def _in_parallel(seeds: range, without: tuple[str, ...], jobs: int) -> Iterator[Outcome]:
     """Run the seeds in several processes. Yield the outcomes in the order in which they end, and keep the queue
     short."""
-    with ProcessPoolExecutor(jobs, initializer=_in_child) as pool:
+    with ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _in_child) as pool:
         left = iter(seeds)
         running: set[Future[Outcome]] = {pool.submit(run, seed, without) for seed in islice(left, 2 * jobs)}
         try:

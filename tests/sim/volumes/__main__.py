@@ -63,7 +63,7 @@ def main():
     logging.disable(logging.WARNING)
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     began_s, totals, ended, failed = time.monotonic(), Counter(), 0, 0
-    with multiprocessing.Pool(options.jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
+    with multiprocessing.get_context("fork").Pool(options.jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
         for seed, failure, log, counts in pool.imap(partial(_run, only=options.invariant), seeds):
             totals, ended, failed = totals + counts, ended + 1, failed + bool(failure)
             if options.seed is not None or (failure and not options.keep_going):
