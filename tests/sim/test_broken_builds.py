@@ -420,7 +420,7 @@ BUILDS = {
         _inside(renewals_are_not_confirmed),
         "pause leader",
         says="lease",
-        first_seed=6,
+        first_seed=63,
         options={"lease_clients": 8, "clients": 1, "think_s": 0.3, "intensity_s": 0.5, "faults_s": 9.0},
     ),
     "lets a new leader expire every lease": Build(
