@@ -11,6 +11,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
@@ -123,4 +124,10 @@ class TaskGroup(asyncio.TaskGroup):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         with self._guard:
-            await super().__aexit__(kind, error, traceback)
+            try:
+                await super().__aexit__(kind, error, traceback)
+            except ExceptionGroup:
+                if _cancel_requests():  # the base class has repeated the cancellation, which would hit the next cleanup
+                    with suppress(asyncio.CancelledError):
+                        await asyncio.sleep(0)
+                raise

@@ -186,3 +186,28 @@ async def test_shielded_work_outlives_its_caller_and_its_refusal_is_no_bug(caplo
         await staying
     assert leaving.cancelled()
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+async def test_a_child_that_fails_during_a_cancellation_interrupts_no_cleanup() -> None:
+    cleaned = asyncio.Event()
+
+    async def child() -> None:
+        try:
+            await forever()
+        finally:
+            raise ValueError("in the cleanup")
+
+    async def parent() -> None:
+        try:
+            async with TaskGroup() as group:
+                group.create_task(child())
+        finally:
+            await asyncio.sleep(0)
+            cleaned.set()
+
+    task = asyncio.create_task(parent())
+    await settle()
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert cleaned.is_set()
