@@ -100,7 +100,7 @@ async def test_a_misspelled_key_of_a_docker_configuration_is_logged(node, regist
 def test_certificates_are_verified_alike_by_all_versions_of_python(monkeypatch):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
-    monkeypatch.setattr(ssl, "create_default_context", lambda: context)
+    monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
     assert not Endpoint(URL("https://127.0.0.1")).ssl_context().verify_flags & ssl.VERIFY_X509_STRICT
 
 
