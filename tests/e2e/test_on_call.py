@@ -116,7 +116,8 @@ def test_the_data_at_risk_grows_while_backups_fail_also_after_a_restart(admin: Q
 
     place = admin.folder / "backups"
     moved = place.rename(admin.folder / "unmounted")
-    admin.ok("scale", "deployment/web", "--replicas", "2")
+    (admin.folder / "write.yaml").write_text("{apiVersion: v1, kind: ConfigMap, metadata: {name: at-risk}}")
+    admin.ok("apply", "-f", "write.yaml")
     written_s = time.time()
     assert time.time() - written_s <= at_risk_s()
     admin.ok("local", "kill", "r1")
