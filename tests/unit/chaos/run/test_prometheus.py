@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from itertools import count
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -73,14 +74,16 @@ def test_rules_that_are_not_yaml_are_refused(tmp_path: Path) -> None:
 
 def test_the_saved_revision_is_that_of_the_published_files_of_the_last_writer(tmp_path: Path) -> None:
     old, new = ClusterName(1), ClusterName(2, 3)
-    for name in (
-        f"{old}/log/{SegmentName(1, 9, 1, revision=900, closed_at_ms=1_000)}",
+    names = (
+        f"{old}/log/{SegmentName(1, 9, 1, revision=900, closed_at_ms=3_601_000)}",  # its clock was an hour ahead
         f"{new}/snapshots/{SnapshotName(1, 5, created_at_ms=2_000, revision=50, encrypted=True)}.json",
         f"{new}/log/{SegmentName(6, 9, 1, revision=60, closed_at_ms=3_000, encrypted=True)}",
         f"{new}/snapshots/{SnapshotName(1, 12, created_at_ms=4_000, revision=70)}",  # it has no manifest yet
-    ):
+    )
+    for written_s, name in enumerate(names, 1):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
+        os.utime(tmp_path / name, (written_s, written_s))
     assert saved_revision(tmp_path) == 60
     assert saved_revision(tmp_path, since_ms=3_500) == 0
     assert saved_revision(tmp_path / "absent") == 0
