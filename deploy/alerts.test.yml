@@ -399,8 +399,11 @@ tests:
   - name: QuarterdeckCertificateNotTaken
     interval: 15s
     input_series:
-      - {series: 'quarterdeck_certificate_reloads_total{cluster="c",instance="r1",result="refused"}', values: '_x8 1x12'}
+      - {series: 'quarterdeck_certificate_files_refused{cluster="c",instance="r1"}', values: '0x8 1x12 0x8'}
     promql_expr_test:
+      - expr: count(ALERTS{alertname="QuarterdeckCertificateNotTaken"})
+        eval_time: 6m
+        exp_samples: []
       - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckCertificateNotTaken"})
         eval_time: 5m
         exp_samples: [{labels: "{}", value: 1}]

@@ -177,9 +177,7 @@ groups:
           summary: A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) ends in {{ $value | humanizeDuration }}.
           action: Renew it on that machine; running processes take the new one up. See docs/operating/access.md#certificates
       - alert: QuarterdeckCertificateNotTaken
-        # The series starts at the first refusal, which increase() does not count.
-        expr: quarterdeck_certificate_reloads_total{result="refused"} unless
-          quarterdeck_certificate_reloads_total{result="refused"} == quarterdeck_certificate_reloads_total{result="refused"} offset 15m
+        expr: quarterdeck_certificate_files_refused == 1
         labels: {severity: warning}
         annotations:
           summary: The process at {{ $labels.instance }} does not take its changed certificate files up.

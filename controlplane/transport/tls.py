@@ -49,6 +49,7 @@ EXPIRY_SECONDS = Gauge(
     ["certificate"],
 )
 RELOADS = Counter("quarterdeck_certificate_reloads_total", "Changed certificate files read, by result.", ["result"])
+REFUSED = Gauge("quarterdeck_certificate_files_refused", "1 while the changed certificate files are invalid.")
 DENIED = Counter(
     "quarterdeck_requests_denied_total", "Calls refused for who made them, before any handler.", ["kind", "service"]
 )
@@ -425,11 +426,13 @@ class Reloader:
         invalid files are logged, and the old ones stay in use."""
         stamp = _stamp(self.files)
         if stamp == self._now.stamp:
+            REFUSED.set(0)
             return False
         try:
             loaded = self._load()
             servers = {protocols: self._server(protocols) for protocols in self._servers}
         except (ConfigError, IdentityError, OSError) as error:
+            REFUSED.set(1)
             if stamp != self._refused:  # log this once for each change, because checks are frequent
                 self._refused = stamp
                 RELOADS.labels("refused").inc()
@@ -442,6 +445,7 @@ class Reloader:
         for listening in self._listening:  # OpenSSL uses the flags of the context with which the handshake begins
             listening.verify_flags = loaded.client.verify_flags
         RELOADS.labels("taken").inc()
+        REFUSED.set(0)
         self._note()
         self._tell_ports()
         return True
