@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from prometheus_client import REGISTRY
 
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import ConfigError
@@ -190,9 +191,11 @@ async def test_files_that_do_not_fit_leave_the_old_ones_in_use(pki: TestPki, cap
             assert not live.check()
             assert not live.check()
         assert caplog.text.count("certificate_refused") == 1
+        assert REGISTRY.get_sample_value("quarterdeck_certificate_files_refused") == 1
         assert await ask(port, admin) == before
         write_public(files.cert, renewed.certificate)
         assert live.check()
+        assert REGISTRY.get_sample_value("quarterdeck_certificate_files_refused") == 0
         assert await ask(port, admin) == read_certificate(renewed.certificate).serial
 
 
