@@ -38,20 +38,23 @@ async def despite_cancellation(work: Awaitable[object]) -> None:
 async def shielded[T](work: Awaitable[T]) -> T:
     """Return the result of work that continues if the caller is cancelled.
 
-    ``asyncio.shield`` logs a later failure of the work as a bug, even if it is an ordinary refusal, or other callers
-    receive it.
+    A failure after the cancellation is logged in one line. ``asyncio.shield`` would log it with a traceback, even if it
+    is an ordinary refusal that other callers receive.
     """
     future = asyncio.ensure_future(work)
     if not future.done():
-        future.remove_done_callback(_note_failure)
-        future.add_done_callback(_note_failure)
-        await asyncio.wait([future])
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError:
+            future.remove_done_callback(_note_failure)  # so that several cancelled callers cause one line
+            future.add_done_callback(_note_failure)
+            raise
     return future.result()
 
 
 def _note_failure(future: asyncio.Future[Any]) -> None:
     if not future.cancelled() and (error := future.exception()) is not None:
-        log.debug("event=shielded_work_failed error=%r", error)
+        log.info("event=shielded_work_failed error=%r", error)
 
 
 def keep_cancellation(pending: BaseException | None = None) -> _Guard:

@@ -242,8 +242,8 @@ class RelaySide(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._ended = False
         self._holds = 0
-        #: The data that has arrived before :meth:`glue`, and None afterwards. uvloop ignores a pause that begins
-        #: in ``connection_made``.
+        #: The data that has arrived before :meth:`glue`, and None afterwards.
+        #: Some event loops, such as uvloop, ignore a pause that begins in ``connection_made``.
         self._early: bytes | None = b""
 
     def glue(self, other: RelaySide) -> None:

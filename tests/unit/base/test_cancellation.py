@@ -174,7 +174,8 @@ async def test_a_shared_task_without_callers_logs_a_bug_but_no_refusal(caplog, e
     assert bool(caplog.records) == is_logged
 
 
-async def test_shielded_work_outlives_its_caller_and_its_refusal_is_no_bug(caplog: pytest.LogCaptureFixture) -> None:
+async def test_shielded_logs_a_failure_after_a_cancellation_as_info(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "quarterdeck.cancellation")
     work = asyncio.get_running_loop().create_future()
     leaving = asyncio.create_task(shielded(work))
     staying = asyncio.create_task(shielded(work))
@@ -185,7 +186,8 @@ async def test_shielded_work_outlives_its_caller_and_its_refusal_is_no_bug(caplo
     with pytest.raises(StatusError, match="no leader"):
         await staying
     assert leaving.cancelled()
-    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+    await settle()
+    assert [record.levelname for record in caplog.records] == ["INFO"]
 
 
 async def test_a_child_that_fails_during_a_cancellation_interrupts_no_cleanup() -> None:

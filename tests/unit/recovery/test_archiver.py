@@ -438,7 +438,7 @@ def refuse_writes(_name: str) -> None:
     raise StorageError("the archive is full")
 
 
-async def test_the_end_of_a_lost_history_is_no_copy_of_the_recovered_one(
+async def test_lag_is_infinite_while_the_archive_has_only_entries_from_before_a_recovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: the lag was 0, because the archive had higher indexes than the log."""
