@@ -178,8 +178,6 @@ class TcpFrontend:
         client.glue(backend)
         if self.interceptor is not None and client.partner is not None:
             self.interceptor.attach(self.service, client, backend)
-        client.forward_early()
-        backend.forward_early()
 
     async def _connect(self, client: socket.socket, client_ip: str) -> RelaySide | None:
         if self.service == _API and len(self.balancer.endpoints) > 1 and (hello := await peek_hello(client)):
@@ -242,9 +240,6 @@ class RelaySide(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._ended = False
         self._holds = 0
-        #: The data that has arrived before :meth:`glue`, and None afterwards.
-        #: Some event loops, such as uvloop, ignore a pause that begins in ``connection_made``.
-        self._early: bytes | None = b""
 
     def glue(self, other: RelaySide) -> None:
         """Link this side with the other side, so that data is forwarded in both directions."""
@@ -256,12 +251,6 @@ class RelaySide(asyncio.Protocol):
                 return
         self.resume_reading()
         other.resume_reading()
-
-    def forward_early(self) -> None:
-        """Forward the data that has arrived before :meth:`glue`."""
-        early, self._early = self._early, None
-        if early and self.partner is not None:
-            cast(asyncio.Protocol, self.transport.get_protocol()).data_received(early)
 
     @property
     def transport(self) -> asyncio.Transport:
@@ -314,16 +303,10 @@ class RelaySide(asyncio.Protocol):
         self._sides.add(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._early is not None:
-            self._early += data
-            self.resume_reading()  # asyncio would ignore a second pause
-            self.pause_reading()
-        elif self._other is not None and self._other._transport is not None and not self._other._transport.is_closing():
+        if self._other is not None and self._other._transport is not None and not self._other._transport.is_closing():
             self._other._transport.write(data)
 
     def eof_received(self) -> bool:
-        if self._early is not None:
-            return True  # the transport reports the end again when it resumes reading
         self._ended = True
         other = self._other
         if other is None or other._transport is None or other._ended:
