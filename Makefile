@@ -34,7 +34,7 @@ ADDED_LINKS = $(shell grep -qs '"hosts": "loopback"' $(CLUSTER_FILE) && ! grep -
 CHAOS_UP = $(LOCAL_UP) $(if $(filter file,$(origin HOSTS)),$(addprefix --hosts ,$(if $(wildcard $(CLUSTER_FILE)),$(ADDED_LINKS),$(NEW_LINKS))))
 # The locks are whole: --no-deps, or pip, asked for a package with an extra, looks past its pin at what is newest.
 PIP = $(BIN)/python -m pip --disable-pip-version-check --quiet
-SOURCES := controlplane node chaos quarterdeck tests tools deploy examples/grpc examples/agent
+SOURCES := controlplane node chaos quarterdeck tests tools examples/grpc examples/agent
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 

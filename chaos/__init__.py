@@ -18,5 +18,3 @@ Chaos Toolkit. ``app`` is the command ``qd chaos app``, and ``causes`` explains 
 earlier releases for rolling upgrades. ``tracebacks`` finds the bugs that logs show. The tools ``relay``, ``clocks`` and
 ``damage`` are in ``controlplane.local``, whose map gives the reasons.
 """
-
-import controlplane  # noqa: F401 - makes the old names of moved modules importable

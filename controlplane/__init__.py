@@ -13,7 +13,7 @@ Start with ``server.app``, which connects all parts of one replica. A package im
 - etcd's API: ``etcd``; below it consensus (``raft``) and the state machine (``store``).
 - Shared parts: ``transport``, ``kube``, ``base``, and the generated messages in ``pb``.
 
-``config`` has the settings of a replica, and ``moved`` keeps old Python names working.
+``config`` has the settings of a replica.
 """
 
 import sys
@@ -26,8 +26,6 @@ if sys.version_info < (3, 14):
         "That keeps a local cluster's data. For machines, see docs/operating/upgrading.md"
     )
 
-from controlplane import moved
 from controlplane.base import stderr_copy
 
-moved.install()
 stderr_copy.install()

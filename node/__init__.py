@@ -15,5 +15,3 @@
 with many series. ``runtime_start`` waits for the container runtime. ``edge``, ``kubelet_network`` and ``cleanup`` are
 small programs of their own. ``disk_check`` tests the disk, and ``alone`` starts the node without a majority.
 """
-
-import controlplane  # noqa: F401 - makes the old names of moved modules importable

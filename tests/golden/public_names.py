@@ -15,7 +15,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
@@ -61,8 +60,7 @@ def missing(lines: Iterable[str]) -> list[str]:
                 return (ROOT / path).is_file()
             case ["import", module, name]:
                 try:
-                    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # an alias counts
-                        exec(f"from {module} import {name}", {})
+                    exec(f"from {module} import {name}", {})
                 except ImportError:
                     return False
                 return True
