@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.atomic_files import remove_temporary_files, replace_file
-from controlplane.local import programs
+from controlplane.local.environment import environment
 from controlplane.local.processes import Processes
 
 __all__ = ["CLIENTS_MAX", "GeneratorFiles", "GeneratorOrder", "GeneratorTally", "Generators"]
@@ -127,7 +127,7 @@ class Generators:
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.files(name).write(order)
         argv = [*prefix, sys.executable, "-m", __package__, str(self._folder), name]
-        self._processes.start(name, argv, env=programs.environment(), cwd=self._folder)
+        self._processes.start(name, argv, env=environment(), cwd=self._folder)
 
     def files(self, name: str) -> GeneratorFiles:
         """Return the order and the tally of a generator."""

@@ -51,6 +51,7 @@ from controlplane.base.signals import STOP_S
 from controlplane.local import etcd, hints, native, pods, ports, programs
 from controlplane.local.clocks import Clocks
 from controlplane.local.containerd import Containerd, ContainerdError
+from controlplane.local.environment import environment
 from controlplane.local.hosts import Hosts
 from controlplane.local.hosts import missing as hosts_missing
 from controlplane.local.processes import ProcessError, Processes
@@ -378,25 +379,25 @@ class LocalCluster:
         )
 
     def _environment(self, name: str) -> dict[str, str]:
-        environment = programs.environment() | (self.containerd.environment() if name == CONTAINERD else {})
-        environment[LOG_FILE_VARIABLE] = str(self.processes.log_path(name).resolve())
+        variables = environment() | (self.containerd.environment() if name == CONTAINERD else {})
+        variables[LOG_FILE_VARIABLE] = str(self.processes.log_path(name).resolve())
         if name in self.sources:
             # PYTHONPATH comes before site-packages, which refers to this program's own source tree.
-            environment["PYTHONPATH"] = str(self.sources[name].resolve())
+            variables["PYTHONPATH"] = str(self.sources[name].resolve())
         if any(replica.name == name for replica in self.spec.replicas):
-            environment[failpoints.FILE_VARIABLE] = str(self._failpoints(name).resolve())
+            variables[failpoints.FILE_VARIABLE] = str(self._failpoints(name).resolve())
             # These are variables and not flags, because an older release in a replica's place ignores unknown
             # variables.
-            environment["QUARTERDECK_LOCAL_FOLDER"] = str(self.root.resolve())
-            environment["QUARTERDECK_CLOUD_PROVIDER"] = "local"
-            environment["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
+            variables["QUARTERDECK_LOCAL_FOLDER"] = str(self.root.resolve())
+            variables["QUARTERDECK_CLOUD_PROVIDER"] = "local"
+            variables["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
         else:
-            environment["QUARTERDECK_LOCAL_NODE"] = "true"
-            environment["QUARTERDECK_FAULT_SOCKET"] = str(self.fault_socket(name).resolve())
-            environment["QUARTERDECK_POLICY_FOLDER"] = str((self.root / "policies").resolve())
+            variables["QUARTERDECK_LOCAL_NODE"] = "true"
+            variables["QUARTERDECK_FAULT_SOCKET"] = str(self.fault_socket(name).resolve())
+            variables["QUARTERDECK_POLICY_FOLDER"] = str((self.root / "policies").resolve())
         if not self.spec.tls:
-            environment[INSECURE_VARIABLE] = "1"
-        return environment | dict(self.clocks.environment(name))
+            variables[INSECURE_VARIABLE] = "1"
+        return variables | dict(self.clocks.environment(name))
 
     def _cloud_config(self) -> Path:
         """Return the configuration file of the local cloud provider, which users may change."""

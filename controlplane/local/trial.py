@@ -23,9 +23,9 @@ from controlplane.base.rand import SystemRand
 from controlplane.base.tether import TetheredProgram, tethered
 from controlplane.client import EtcdClient
 from controlplane.kube.backups import BackupSettings
+from controlplane.local.environment import environment
 from controlplane.local.pki import Pki
 from controlplane.local.ports import free_port
-from controlplane.local.programs import environment
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.config import MemberConfig
 from controlplane.recovery.names import ClusterName, RestoreTarget

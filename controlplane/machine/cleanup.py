@@ -9,7 +9,7 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.presence import glob
-from controlplane.local.programs import environment
+from controlplane.local.environment import environment
 from controlplane.machine.settings import MachineSettings, flag_value
 
 __all__ = ["check_runtime", "remove_pods"]

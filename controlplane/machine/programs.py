@@ -14,8 +14,8 @@ import psutil
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import version
+from controlplane.local.environment import environment
 from controlplane.local.procfs import catches
-from controlplane.local.programs import environment
 from controlplane.machine.running import COMMAND, MAKE_ROOM, agent_argv, processes_of, replica_argv
 from controlplane.machine.settings import MachineSettings, pki_of
 

@@ -40,11 +40,11 @@ from controlplane.base.pki import read_certificate
 from controlplane.base.presence import is_dir
 from controlplane.base.system import is_linux, is_shutting_down
 from controlplane.local.cluster import EVERY_NAME
+from controlplane.local.environment import environment
 from controlplane.local.losses import DAMAGE
 from controlplane.local.pods import kill_helpers
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import catches
-from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
 from controlplane.machine import trial
 from controlplane.machine.agent_restart import announce_restart

@@ -32,7 +32,7 @@ import psutil
 import uvloop
 
 from controlplane.base.errors import ConfigError
-from controlplane.local.programs import compiled
+from controlplane.local.environment import compiled
 from tools.bench import report
 from tools.bench.address import find_keepalived
 from tools.bench.apiserver import find_program

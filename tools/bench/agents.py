@@ -20,8 +20,8 @@ from typing import Final
 import uvloop
 
 from chaos.flood.simulated_agent import CAPACITY, credentials_of_node
-from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.environment import environment
 from tools.bench.agent_traffic import BusyAgent
 from tools.bench.peers import BenchCluster
 
@@ -46,7 +46,7 @@ def start_agents(ours: BenchCluster, numbers: range, process: str = PROCESS) -> 
     """Start a process that simulates the nodes with these numbers."""
     cluster = ours.cluster
     argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(numbers.start), str(numbers.stop)]
-    cluster.processes.start(process, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
+    cluster.processes.start(process, argv, env=environment(), cwd=Path(__file__).parents[2])
 
 
 def delays_of(cluster: LocalCluster, process: str) -> list[float]:

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.local import containerd, native, programs
+from controlplane.local import containerd, native
+from controlplane.local.environment import compiled
 from controlplane.local.hosts import missing
 from tools.bench import kwok
 from tools.bench.agents import PROCESS
@@ -54,7 +55,7 @@ async def idle(context: BenchContext) -> None:
 def _sources(context: BenchContext) -> dict[str, Path]:
     """Return the folder with the packages of each of our own sides."""
     earlier = {} if context.release is None else {RELEASE: context.release.sources}
-    return {OURS: native.COPY if programs.compiled() else _REPOSITORY, **earlier}
+    return {OURS: native.COPY if compiled() else _REPOSITORY, **earlier}
 
 
 async def idle_kubelets(context: BenchContext) -> None:

@@ -24,8 +24,8 @@ import uvloop
 
 from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
-from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.environment import environment
 from tools.bench.agents import PROCESS
 from tools.bench.apiserver import ApiFront
 from tools.bench.kwok import LEASE_S, LEASES, node_manifest
@@ -48,7 +48,7 @@ def start_kubelets(front: ApiFront, nodes: int, *, follows_changes: bool = False
     """Start the process that simulates this number of nodes."""
     cluster = front.peer.cluster
     argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(nodes), str(follows_changes), *front.urls]
-    cluster.processes.start(PROCESS, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
+    cluster.processes.start(PROCESS, argv, env=environment(), cwd=Path(__file__).parents[2])
 
 
 def ready_status(pod: Mapping[str, Any], address: str, now: str) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from typing import Final
 import psutil
 
 from controlplane.base.errors import ConfigError
-from controlplane.local.programs import compiled
+from controlplane.local.environment import compiled
 from tools.bench.context import BenchContext
 from tools.bench.page import SECTIONS, CaseRecord, page
 

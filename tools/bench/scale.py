@@ -37,8 +37,8 @@ import uvloop
 
 from chaos.flood.kube import ListExpiredError
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.local.environment import compiled
 from controlplane.local.processes import ProcessError
-from controlplane.local.programs import compiled
 from controlplane.local.spec import ARCHIVE, STORES
 from tools.bench import agents, kubelets, kwok
 from tools.bench.apiserver import ApiFront, find_program, of_replicas, working

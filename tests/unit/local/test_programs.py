@@ -9,6 +9,7 @@ import pytest
 
 from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.environment import environment
 from controlplane.local.spec import plan
 
 
@@ -47,6 +48,6 @@ def test_of_this_programs_environment_only_what_is_named_is_passed_on(monkeypatc
     monkeypatch.setenv("SECRET_TOKEN", "shh")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "from-outside")
     monkeypatch.setenv("GRPC_VERBOSITY", "DEBUG")
-    found = programs.environment()
+    found = environment()
     assert "SECRET_TOKEN" not in found
     assert (found["AWS_ACCESS_KEY_ID"], found["GRPC_VERBOSITY"]) == ("from-outside", "NONE")

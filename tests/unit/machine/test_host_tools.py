@@ -14,7 +14,7 @@ import yaml
 from controlplane.base.errors import ConfigError
 from controlplane.cli.join import join
 from controlplane.cli.server import read_machine_settings
-from controlplane.local.programs import environment
+from controlplane.local.environment import environment
 from controlplane.machine.tokens import JoinToken
 from controlplane.machine.unit import install, remove_exemption
 from tests.e2e.support import REPOSITORY

@@ -24,9 +24,9 @@ from controlplane.base.pki import read_certificate
 from controlplane.cli.common import CommandError
 from controlplane.cli.join import survives
 from controlplane.cli.server import _greet_founder, greet, run, until_stopped
+from controlplane.local.environment import environment
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
-from controlplane.local.programs import environment
 from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.leftovers import end_if_stopped, is_left

@@ -17,9 +17,9 @@ from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.volume_notes import note_volume
+from controlplane.local.environment import environment
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
-from controlplane.local.programs import environment
 from controlplane.machine import removal, running, uninstall
 from controlplane.machine.backups import save_keys
 from controlplane.machine.hardware import HARDWARE_FILE, remember_computer

@@ -25,7 +25,7 @@ import click
 import uvloop
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.local.programs import compiled
+from controlplane.local.environment import compiled
 from tools.bench.apiserver import find_program
 from tools.bench.go_programs import current_etcd, put_on_path, version_of
 from tools.bench.overload.planes import limited_plane
