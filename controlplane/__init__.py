@@ -1,6 +1,6 @@
 """The control plane. ``docs/internals/architecture.md`` describes the layers, the path of a write and the invariants.
 
-Start with ``server.app``, which connects all parts of one replica. A package imports only those in the lines below it.
+Start with ``replica.app``, which connects all parts of one replica. A package imports only those in the lines below it.
 
 - Clusters for tests: ``envtest``, ``testing``.
 - Programs for people: ``cli``, ``console``, ``doctor``.

@@ -2,7 +2,7 @@
 
 Exit codes: 0 stopped as asked, 1 the replica had to stop by itself (damaged state, a defect), 2 wrong configuration.
 
-A flag's default is that of the setting it gives (``controlplane.config``).
+A flag's default is that of the setting it gives (``controlplane.replica.config``).
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from controlplane.base.autoscaler_settings import AutoscalerSettings, autoscaler
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.plaintext import insecure_option
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
-from controlplane.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
 from controlplane.raft.reserve import RESERVE_BYTES
 from controlplane.recovery.config import INTERVAL_MS, KEEP, SNAPSHOT_EVERY, BackupConfig, KeepRules, parse_age_s
+from controlplane.replica.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 from controlplane.transport.server import FRONTS, Front
 from controlplane.transport.tls import TlsFiles
 
@@ -302,7 +302,7 @@ def main(
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         # Imported modules stay in memory, so collections would find nothing. They took an eighth of the start.
         with uncollected():
-            from controlplane.server.app import run
+            from controlplane.replica.app import run
 
             gc.freeze()
 

@@ -1,6 +1,6 @@
 """Makes the configuration of Prometheus for a cluster.
 
-The names of the jobs are those that kubernetes-mixin expects. ``server/scrape_targets.py`` serves the targets.
+The names of the jobs are those that kubernetes-mixin expects. ``replica/scrape_targets.py`` serves the targets.
 """
 
 from __future__ import annotations

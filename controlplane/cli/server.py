@@ -78,7 +78,7 @@ from controlplane.machine.unit import (
     speaks_to_journal,
     stop_service,
 )
-from controlplane.server.moving.saved import save_access
+from controlplane.replica.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 
 __all__ = [

@@ -1,7 +1,7 @@
 """Finds the problems of a cluster, each with its cause and remedy.
 
 ``qd status`` and the console call ``cluster.diagnose``. Replicas run the same rules on what they know, and export the
-result as the metric ``quarterdeck_problems`` for the alert rules (``controlplane.server.diagnosis``).
+result as the metric ``quarterdeck_problems`` for the alert rules (``controlplane.replica.diagnosis``).
 
 ================  ================================================================================
 module            content

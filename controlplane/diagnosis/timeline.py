@@ -1,4 +1,4 @@
-"""The timeline of a cluster: its entries and limits, and how programs read it. ``server.timeline`` records it."""
+"""The timeline of a cluster: its entries and limits, and how programs read it. ``replica.timeline`` records it."""
 
 from __future__ import annotations
 

@@ -22,7 +22,6 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import on_signals
-from controlplane.config import ReplicaConfig
 from controlplane.controllers.cluster.custom_resources import CustomResourceCleanup
 from controlplane.controllers.manager import ControllerManager
 from controlplane.envtest.first_objects import create_first_objects
@@ -33,11 +32,12 @@ from controlplane.external.config import StoreConfig
 from controlplane.kube.errors import NotFoundError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence, GetRequest
 from controlplane.raft.config import MemberConfig
+from controlplane.replica import leader_tasks  # noqa: F401 - the replica would import it later, in a slower way
+from controlplane.replica.app import App
+from controlplane.replica.backend import EmbeddedBackend
+from controlplane.replica.config import ReplicaConfig
+from controlplane.replica.stand_in import StandIn
 from controlplane.rest import discovery
-from controlplane.server import leader_tasks  # noqa: F401 - the replica would import it later, in a slower way
-from controlplane.server.app import App
-from controlplane.server.backend import EmbeddedBackend
-from controlplane.server.stand_in import StandIn
 
 if TYPE_CHECKING:
     from controlplane.envtest.nodes import ClusterNodes

@@ -21,10 +21,10 @@ from controlplane.api.admission.addresses import NODE_PORTS
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB
 from controlplane.base.text import TextError, read_text
-from controlplane.config import AuditConfig
 from controlplane.envtest.plugins import OPTIONAL_PLUGINS, PluginSettings
 from controlplane.kube.admission_plugins import PLUGINS
 from controlplane.kube.users import AUTHENTICATED, UserInfo
+from controlplane.replica.config import AuditConfig
 from controlplane.transport.tls import TlsFiles
 
 __all__ = ["ServerFlags", "read_flags"]

@@ -9,7 +9,7 @@ from typing import Any, cast
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
-from controlplane.server.app import App
+from controlplane.replica.app import App
 from controlplane.testing.nodes import SimulatedAgentCalls, SimulatedNode
 from controlplane.testing.played import SimulatedBehaviour
 

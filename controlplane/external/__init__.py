@@ -1,6 +1,6 @@
 """Runs the control plane on an existing etcd cluster, in place of Raft and the replicated store.
 
-``server.etcd_backend`` connects the parts. A request passes through these modules in order:
+``replica.etcd_backend`` connects the parts. A request passes through these modules in order:
 
 1. ``mirrored_kv`` answers reads and watches from the ``mirror``, a copy of the cluster's ``keys`` in memory.
 2. ``kv`` sends writes in ``bursts``, and makes a repeated write take effect once. ``watch`` reads older history.

@@ -240,7 +240,7 @@ class LocalCluster:
 
     def refuse_if_moved(self, what: str) -> None:
         """Raise ConfigError if ``qd store move`` has taken the cluster to a store that this folder does not manage."""
-        from controlplane.server.moving.saved import load_store  # a slow import that most commands do not need
+        from controlplane.replica.moving.saved import load_store  # a slow import that most commands do not need
 
         saved, own = load_store(self.replica_dir(self.spec.replicas[0].name)), {one.client for one in self.spec.store}
         if (saved.built_in and own) or (saved.HasField("etcd") and own.isdisjoint(saved.etcd.endpoints)):

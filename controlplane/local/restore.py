@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 import psutil
 
 from controlplane.base.clock import SystemClock
-from controlplane.config import parse_initial_cluster
 from controlplane.diagnosis.timeline import FILE, load_copy, note_offline
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.replaced import keep_data
@@ -24,6 +23,7 @@ from controlplane.local.spec import ClusterSpec
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineEntry
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.object_store import check_cluster, check_room
+from controlplane.replica.config import parse_initial_cluster
 
 if TYPE_CHECKING:
     from controlplane.recovery.installation import Installation

@@ -12,7 +12,7 @@ from controlplane.external.connection import EtcdConnection
 from controlplane.external.keys import OWN_RANGES, check_permissions, count_keys
 from controlplane.external.kv import RemoteKV
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
-from controlplane.server.moving.saved import STORE_FILE, load_store, save_access
+from controlplane.replica.moving.saved import STORE_FILE, load_store, save_access
 
 __all__ = ["choose_store", "etcd_of"]
 

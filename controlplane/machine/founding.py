@@ -12,7 +12,6 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.pki import revocation_keys, write_private, write_public
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import JOIN_TOKENS, Revocations, token_name
-from controlplane.config import DEFAULTS
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.machine.backups import REVOKED_FILE, ClusterKeys
 from controlplane.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings
@@ -24,6 +23,7 @@ from controlplane.machine.running import AGENT, check_ports, processes_of
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
 from controlplane.machine.tokens import PREFIX, REPLICA, StoredToken
 from controlplane.raft.config import MemberConfig
+from controlplane.replica.config import DEFAULTS
 
 if TYPE_CHECKING:
     from controlplane.recovery.installation import Installation

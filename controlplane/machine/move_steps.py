@@ -1,4 +1,4 @@
-"""Asks a replica to move the store (``server.moving``) under the maintenance lock, and finds out the result."""
+"""Asks a replica to move the store (``replica.moving``) under the maintenance lock, and finds out the result."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from controlplane.local.processes import ProcessError
 from controlplane.machine.backups import KEYS_FILE
 from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.settings import MachineSettings, backups_of, pki_of
-from controlplane.server.moving.saved import STORE_FILE
+from controlplane.replica.moving.saved import STORE_FILE
 
 __all__ = ["MachineRemovedError", "delete_keys", "forget_removal", "is_removed", "mark_removed", "return_advice"]
 

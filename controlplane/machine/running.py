@@ -55,7 +55,7 @@ from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.network.serving import ServingReport, report_path
 from controlplane.recovery import quarantine
-from controlplane.server.moving.saved import load_store
+from controlplane.replica.moving.saved import load_store
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [

@@ -39,11 +39,11 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.pki import write_private
 from controlplane.base.presence import exists, is_file
-from controlplane.config import DEFAULTS
 from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import ADMIN, FOLDER, Pki
 from controlplane.machine.cluster_settings import PROXY_MODES, RETIRED, ClusterSettings
 from controlplane.machine.flags import merge_flags, remove_flags
+from controlplane.replica.config import DEFAULTS
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [

@@ -49,7 +49,7 @@ _LARGE_PODS: Final = 5_000
 
 class Workers:
     """The scheduler and all controllers, except those that need information of the leading replica, such as whether a
-    node is alive (``server.leader_tasks``).
+    node is alive (``replica.leader_tasks``).
 
     Args:
         client, caches, events: the API, the shared informers (the caller runs them) and the event recorder.

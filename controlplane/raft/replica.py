@@ -112,7 +112,7 @@ class Replica:
 
     Args:
         config: timers and sizes.
-        cluster_id, members: the cluster and its members, as known at the start (see ``config.make_members``). A
+        cluster_id, members: the cluster and its members, as known at the start (see ``replica.config.make_members``). A
             membership in the data directory takes precedence over ``members``.
         name: selects this replica from the members. If ``member_id`` is given, this is only the name that the replica
             uses for itself.

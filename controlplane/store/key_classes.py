@@ -82,7 +82,7 @@ POD_RANGES: Final = StoredFact("pod ranges", _KEPT, _own("podcidrs/"))
 FORMER_LINEAGES: Final = StoredFact("former lineages", _KEPT, _own("former-lineages/"), is_busy=True)
 #: Each restore raises this count.
 RESTORES: Final = StoredFact("count of restores", _KEPT, (RESTORES_KEY,), is_busy=True)
-#: The encryption keys that the replicas had last; see ``server.encryption_keys``.
+#: The encryption keys that the replicas had last; see ``replica.encryption_keys``.
 ENCRYPTION_RECORD: Final = StoredFact("record of encryption keys", _KEPT, _own("encryption"), is_busy=True)
 #: The value that a restore with ``--allow-unreadable`` gives that record.
 ALLOWS_UNREADABLE: Final = b"allow-unreadable"

@@ -33,7 +33,7 @@ def load() -> ModuleType:
     try:
         with _our_node_package():
             from controlplane.manager import workers  # noqa: F401 - replicas import these modules later
-            from controlplane.server import leader_tasks  # noqa: F401 - see the previous line
+            from controlplane.replica import leader_tasks  # noqa: F401 - see the previous line
             from controlplane.testing import cluster
     finally:
         sys.meta_path[:0] = rewriters

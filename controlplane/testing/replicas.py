@@ -18,12 +18,12 @@ from controlplane.base.listener import Listener, bind
 from controlplane.base.rand import SystemRand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiError
-from controlplane.config import ReplicaConfig
 from controlplane.local.ports import free_port, is_free
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.raft.config import MemberConfig
-from controlplane.server.app import App
-from controlplane.server.backend import EmbeddedBackend
+from controlplane.replica.app import App
+from controlplane.replica.backend import EmbeddedBackend
+from controlplane.replica.config import ReplicaConfig
 from controlplane.testing.metrics import METRICS
 
 __all__ = ["InProcessReplica", "InProcessReplicas"]

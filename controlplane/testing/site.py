@@ -16,7 +16,7 @@ from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin
-from controlplane.server.backend import EmbeddedBackend
+from controlplane.replica.backend import EmbeddedBackend
 from controlplane.store.restores import RESTORES_KEY
 from controlplane.store.snapshot import load
 from controlplane.testing.clock import ForwardClock

@@ -21,12 +21,12 @@ import aiohttp
 
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.rand import SystemRand
-from controlplane.config import BackupConfig, MemberConfig, ReplicaConfig
 from controlplane.envtest.nodes import ClusterNodes
 from controlplane.raft.config import RaftConfig
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.saver import Worker
-from controlplane.server.app import App
+from controlplane.replica.app import App
+from controlplane.replica.config import BackupConfig, MemberConfig, ReplicaConfig
 from controlplane.store.applied_log import Dedup
 from tests.ageing.census import growing, take_census
 from tests.ageing.week import Week

@@ -23,7 +23,7 @@ from controlplane.external.keys import MOVE_KEY
 from controlplane.local import etcdctl, pods
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
-from controlplane.server.moving.saved import load_store
+from controlplane.replica.moving.saved import load_store
 from tests.e2e.support import PATIENCE_S, QD, WEB, Qd, wait_until
 from tests.integration.guarded_etcd import guarded_etcd
 

@@ -9,7 +9,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.socket_client import SocketCalls, encode_error
-from controlplane.server.manager_process import resource_methods, watch_method
+from controlplane.replica.manager_process import resource_methods, watch_method
 from controlplane.transport.socket_calls import Responder, SocketCaller
 
 __all__ = ["connect", "socket_client"]

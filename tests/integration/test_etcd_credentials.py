@@ -10,7 +10,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import member
 from controlplane.base.pki import Authority
-from controlplane.server.moving.saved import load_store, save_access
+from controlplane.replica.moving.saved import load_store, save_access
 from tests.e2e.support import QD
 from tests.integration.guarded_etcd import PASSWORD, guarded_etcd
 from tests.integration.replica_on_etcd import Replica

@@ -21,7 +21,7 @@ from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
-from controlplane.server.manager_process import ManagerProcess
+from controlplane.replica.manager_process import ManagerProcess
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 from tests.waiting import eventually
@@ -104,7 +104,7 @@ class Site:
 async def site(monkeypatch, tmp_path: Path):
     (tmp_path / "sitecustomize.py").write_text(SPINS)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")])))
-    monkeypatch.setattr("controlplane.server.manager_link.HUNG_S", 1.5)
+    monkeypatch.setattr("controlplane.replica.manager_link.HUNG_S", 1.5)
     made = Site()
     await made.api.bootstrap()
     running = asyncio.create_task(made.manager.run())

@@ -20,10 +20,10 @@ from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import column_path, documents, structural
 from controlplane.machine.movable import frames as address_frames
 from controlplane.raft import core, spacing
+from controlplane.replica import diagnosis_metrics, manager_process
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
-from controlplane.server import diagnosis_metrics, manager_process
 from controlplane.store import txn
 from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares

@@ -249,7 +249,7 @@ class SimNode:
         )
 
     def _keep_house(self, replica: Replica) -> None:
-        """Start the other tasks of every replica (``server/backend.py``)."""
+        """Start the other tasks of every replica (``replica/backend.py``)."""
         if self._retention.seconds is not None:
             self.loop.spawn(AutoCompactor(self.kv, self.clock, lambda: self.leads, self._retention).run)
         self.integrity = Integrity(self.kv, replica, self.machine.store, self.clock, every_s=_COMPARED_EVERY_S)

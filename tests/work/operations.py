@@ -20,10 +20,10 @@ from typing import Any, Final
 from controlplane.base.encoding import varint
 from controlplane.base.identity import member, node
 from controlplane.base.process import setup_logging
-from controlplane.config import ReplicaConfig
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.config import MemberConfig
-from controlplane.server.app import App
+from controlplane.replica.app import App
+from controlplane.replica.config import ReplicaConfig
 from controlplane.transport.tls import TlsFiles, client_context
 from tests.fakes.pki import TestPki
 from tests.work.http2 import Http2Client
@@ -55,7 +55,7 @@ _Send = Callable[[int], Awaitable[object]]
 
 def count_operations(machine: Machine, folder: Path) -> dict[str, Counts]:
     """Start a cluster in ``folder``, and return the counts of each operation."""
-    for late in ("controlplane.server.leader_tasks", "controlplane.manager.workers"):
+    for late in ("controlplane.replica.leader_tasks", "controlplane.manager.workers"):
         importlib.import_module(late)  # once, and not in every replica
     pki = TestPki(folder)
     members = tuple(

@@ -8,7 +8,7 @@ all validating webhooks at the same time.
 dictionary lookup. No lock is held during the calls. If another client changes the object in the meantime, the write is
 retried on the newer version, and the webhooks are called again.
 
-``extensions.admission_match`` parses the configurations, ``webhook_calls`` is the HTTP client, and ``server.webhooks``
+``extensions.admission_match`` parses the configurations, ``webhook_calls`` is the HTTP client, and ``replica.webhooks``
 keeps the configurations current.
 """
 

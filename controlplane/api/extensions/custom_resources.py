@@ -1,7 +1,7 @@
 """Pure functions that derive the served kinds from a CustomResourceDefinition.
 
 A definition is served as soon as it is stored. A replica that gets a request for an unknown kind reads the definitions
-again (``server.custom_kinds``). ``rules.apiextensions`` validates definitions.
+again (``replica.custom_kinds``). ``rules.apiextensions`` validates definitions.
 """
 
 from __future__ import annotations

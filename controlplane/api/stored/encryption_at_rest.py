@@ -4,7 +4,7 @@ An encrypted value is ``k8s:enc:<provider>:v1:<key name>:`` and the output of th
 provider encrypts new values; all keys can decrypt. The provider ``identity`` stands for plain values, which are refused
 if it is not listed. See https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/.
 
-The cluster's own private keys follow the rule for Secrets, but may always be plain; see ``server.own_keys``.
+The cluster's own private keys follow the rule for Secrets, but may always be plain; see ``replica.own_keys``.
 
 ============  =========================================================================================
 ``aesgcm``    12 random bytes, ciphertext, tag; the value's key in the store is authenticated with it

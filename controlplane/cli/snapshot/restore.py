@@ -37,12 +37,12 @@ from controlplane.cli.options import command_line, context_note, destructive_opt
 from controlplane.cli.restore_choices import choice_options, print_settings
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, OperatorClient, UnavailableError
-from controlplane.config import parse_initial_cluster
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.holes.decision import OldAccess
 from controlplane.holes.granting import write_grants
 from controlplane.local.cluster import LocalCluster
 from controlplane.recovery.bolt_file import is_bolt_file
+from controlplane.replica.config import parse_initial_cluster
 
 if TYPE_CHECKING:
     from controlplane.kube.backups import BackupSettings

@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.plaintext import INSECURE_FLAG, check_loopback
-from controlplane.config import ReplicaConfig, parse_initial_cluster
+from controlplane.replica.config import ReplicaConfig, parse_initial_cluster
 from controlplane.transport.tls import TlsFiles
 
 MEMBERS = "r1=127.0.0.1:1@127.0.0.1:2@127.0.0.1:3,r2=127.0.0.2:4@127.0.0.2:5@127.0.0.2:6"

@@ -71,9 +71,9 @@ def test_a_process_that_is_not_busy_may_be_given_all_its_time() -> None:
 _REPLICA = """
 import sys
 from pathlib import Path
-from controlplane.config import ReplicaConfig
+from controlplane.replica.config import ReplicaConfig
 from controlplane.raft.config import MemberConfig
-from controlplane.server import app
+from controlplane.replica import app
 
 async def spin(*_arguments, **_settings):
     print("up", flush=True)

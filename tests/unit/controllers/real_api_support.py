@@ -18,8 +18,8 @@ from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.replica.custom_kinds import CustomKinds
 from controlplane.scheduler.scheduler import Scheduler
-from controlplane.server.custom_kinds import CustomKinds
 from tests.fakes.iterations import run_iterations
 from tests.fakes.world import RecordedEvents
 from tests.unit.api.support import Cluster

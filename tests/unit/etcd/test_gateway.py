@@ -19,7 +19,7 @@ from controlplane.base.limits import MIB
 from controlplane.etcd import service
 from controlplane.etcd.gateway import BODY_BYTES_MAX, ROUTES, Gateway
 from controlplane.etcd.metrics import WATCH_STREAMS
-from controlplane.server.backend import required_certificate
+from controlplane.replica.backend import required_certificate
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import StatusInterceptor
 from tests.unit.etcd.fakes import Replica, put

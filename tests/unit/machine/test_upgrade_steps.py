@@ -34,8 +34,8 @@ from controlplane.machine.settings import MachineSettings
 from controlplane.machine.upgrade import MachineState, UpgradePlan, UpgradeStep
 from controlplane.machine.upgrade_steps import UpgradeCaller, _agent_alone, _Begun, _Run, upgrade_machine
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
+from controlplane.replica.moving.saved import save_access
 from controlplane.rest.discovery import release as kubernetes_release
-from controlplane.server.moving.saved import save_access
 from tests.e2e.support import wait_until
 from tests.fakes.api import FakeApi
 from tests.unit.cli.commands import qd

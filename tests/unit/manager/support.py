@@ -16,9 +16,9 @@ from controlplane.manager.program import Manager, ManagerSettings
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import Appointment, ChangesRequest, ManagerReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.server.changes import ChangeReader
-from controlplane.server.manager_link import ManagerLink
-from controlplane.server.manager_process import resource_methods, watch_method
+from controlplane.replica.changes import ChangeReader
+from controlplane.replica.manager_link import ManagerLink
+from controlplane.replica.manager_process import resource_methods, watch_method
 from controlplane.transport.socket_calls import Responder, SocketCaller
 from tests.fakes.iterations import run_iterations
 from tests.fakes.socket_pair import connect

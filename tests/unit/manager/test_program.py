@@ -16,7 +16,7 @@ from controlplane.manager.__main__ import _limit_memory
 from controlplane.manager.program import Manager, ManagerSettings
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.server.manager_process import resource_methods, watch_method
+from controlplane.replica.manager_process import resource_methods, watch_method
 from controlplane.transport.socket_calls import Responder, SocketCaller
 from tests.fakes.socket_pair import connect
 from tests.unit.api.support import Cluster

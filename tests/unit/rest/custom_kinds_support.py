@@ -10,7 +10,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
-from controlplane.server.custom_kinds import CustomKinds
+from controlplane.replica.custom_kinds import CustomKinds
 from tests.unit.rest.server_support import Site
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"

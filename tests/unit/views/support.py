@@ -17,8 +17,8 @@ from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.server.stream_guard import StreamGuard
-from controlplane.server.view_service import ViewService
+from controlplane.replica.stream_guard import StreamGuard
+from controlplane.replica.view_service import ViewService
 from controlplane.transport import server as grpc_server
 from controlplane.views.contents import KINDS
 from controlplane.views.node_view import NodeView

@@ -9,7 +9,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.errors import ApiError
-from controlplane.server.webhooks import WebhookConfigurations
+from controlplane.replica.webhooks import WebhookConfigurations
 from tests.unit.api.support import Cluster
 
 Json = dict[str, Any]

@@ -1,6 +1,6 @@
 """Which writes are sent to admission webhooks, in which order, and how their answers are applied.
 
-The webhooks are functions here; ``tests/unit/server/test_webhooks.py`` uses real ones."""
+The webhooks are functions here; ``tests/unit/replica/test_webhooks.py`` uses real ones."""
 
 from __future__ import annotations
 

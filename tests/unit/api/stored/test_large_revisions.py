@@ -18,7 +18,7 @@ from controlplane.api.stored.shared_watches import SharedWatches
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ChangesRequest
-from controlplane.server.changes import ChangeReader
+from controlplane.replica.changes import ChangeReader
 from tests.unit.api.stored.encryption_at_rest_support import KEY, encryption, provider, rule
 from tests.unit.api.support import Cluster, pod
 from tests.unit.store.slices_support import shrink_slices

@@ -15,7 +15,7 @@ from controlplane.kube.conditions import conditions_of, true_conditions
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
-from controlplane.server.webhooks import WebhookConfigurations
+from controlplane.replica.webhooks import WebhookConfigurations
 from tests.unit.controllers.real_api_support import Replica, replica
 
 SHIPS = "ships.example.com"

@@ -26,8 +26,8 @@ from controlplane.local.ports import free_port
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.api_pb2 import UsageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
+from controlplane.replica.backend import certificate_behind
 from controlplane.rest.server import KubernetesApi
-from controlplane.server.backend import certificate_behind
 from controlplane.transport.channel import ChannelOptions, new_channel
 from controlplane.transport.tls import Reloader, caller_of, client_context
 from node.kubelet.usage import UsageMeter

@@ -48,7 +48,7 @@ def test_only_new_lines_of_a_log_count(tmp_path: Path) -> None:
     ("folder", "message"),
     [
         ("controlplane/raft", '"event=elected '),
-        ("controlplane/server", '"event=manager_appointed '),
+        ("controlplane/replica", '"event=manager_appointed '),
         ("node/link", '"session ended '),
     ],
 )
