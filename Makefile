@@ -71,7 +71,7 @@ else ifneq ($(NATIVE),auto)
 export QD_NATIVE := off
 endif
 
-# Hints then name what make takes (controlplane/local/hints.py).
+# Hints then name what make takes (controlplane/qd/local_cluster/hints.py).
 cluster status prometheus down clean demo chaos soak scale: export QD_RUN_BY_MAKE := 1
 
 ##@ Start here

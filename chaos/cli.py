@@ -59,11 +59,14 @@ from chaos.workload.load import Rates
 from controlplane.base.capacity import usable_cores
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
-from controlplane.cli.bring_up import bring_up
-from controlplane.cli.candidates import SuggestedText
-from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
-from controlplane.cli.examples import ExampleFile
-from controlplane.cli.options import (
+from controlplane.client import GrpcClient
+from controlplane.client.endpoints import parse_endpoints
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.qd.cli.bring_up import bring_up
+from controlplane.qd.cli.candidates import SuggestedText
+from controlplane.qd.cli.common import CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.qd.cli.examples import ExampleFile
+from controlplane.qd.cli.options import (
     GroupWithAliases,
     Seconds,
     offer_namespaces,
@@ -72,13 +75,10 @@ from controlplane.cli.options import (
     print_report,
     text_as_progress,
 )
-from controlplane.cli.tables import table
-from controlplane.client import GrpcClient
-from controlplane.client.endpoints import parse_endpoints
-from controlplane.local.cluster import FOLDER, LocalCluster
-from controlplane.local.prometheus import find_program
-from controlplane.local.spec import HOSTS, STORE_VARIABLE, STORES
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.qd.cli.tables import table
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.prometheus import find_program
+from controlplane.qd.local_cluster.spec import HOSTS, STORE_VARIABLE, STORES
 
 __all__ = ["chaos", "reached", "running"]
 

@@ -8,7 +8,7 @@ from typing import Final
 from chaos.experiment.file import Experiment, read
 from chaos.faults.autoscaling import why_not
 from chaos.run.actions import catalogue
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["BriefProgress", "demo_experiments"]
 

@@ -33,7 +33,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
-from controlplane.local.hosts import missing
+from controlplane.qd.local_cluster.faults.hosts import missing
 from tests.durations import ROOT, Tiers, file_of
 
 pytest_plugins = ["tests.log_check"]

@@ -1,8 +1,8 @@
-"""Takes the place of ``controlplane.cli.main`` if Python no longer finds Quarterdeck, and says how to repair that.
+"""Takes the place of ``controlplane.qd.cli.main`` if Python no longer finds Quarterdeck, and says how to repair that.
 
 A virtual environment links to the distribution's Python, and keeps its packages in a folder for one version. After an
 upgrade, only the folder of the command is still searched. So the wheel installs this file there, as
-``bin/controlplane/cli/main.py``. Those folders have no ``__init__.py``, so Python prefers the real package (PEP 420).
+``bin/controlplane/qd/cli/main.py``. Those folders have no ``__init__.py``, so Python prefers the real package (PEP 420).
 """
 
 import shlex
@@ -12,7 +12,7 @@ from pathlib import Path
 
 def main() -> None:
     """Exit with the explanation."""
-    environment = Path(__file__).parents[3]
+    environment = Path(__file__).parents[4]
     found = ", ".join(map(str, environment.glob("lib/*/*-packages/quarterdeck-*.dist-info"))) or "not found"
     folder = shlex.quote(str(environment))
     python, is_virtual = Path(sys.base_prefix, "bin/python3"), (environment / "pyvenv.cfg").exists()

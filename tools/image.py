@@ -45,7 +45,7 @@ _ZONES: Final = "/usr/share/zoneinfo"
 _NOT_COPIED: Final = (
     "__pycache__", "*-packages", "config-*", "sitecustomize.py", "test", "_test*", "idlelib", "*tkinter*", "turtle*",
 )  # fmt: skip
-_QD: Final = "#!/usr/local/bin/python3\nfrom controlplane.cli.main import main\n\nmain()\n"
+_QD: Final = "#!/usr/local/bin/python3\nfrom controlplane.qd.cli.main import main\n\nmain()\n"
 _CONFIG: Final = {
     # tini passes signals on, and collects the ended processes of pods.
     "Entrypoint": ["tini", "--", "qd"],

@@ -19,11 +19,11 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
-from controlplane.local.cluster import LocalCluster
-from controlplane.machine.cluster import ClusterClient
-from controlplane.machine.join_server import JoinServer
-from controlplane.machine.settings import MachineSettings
-from controlplane.machine.tokens import NODE
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.machine.cluster import ClusterClient
+from controlplane.qd.machine.join_server import JoinServer
+from controlplane.qd.machine.settings import MachineSettings
+from controlplane.qd.machine.tokens import NODE
 
 _NAME: Final = "example-agent"
 _TOKEN_S: Final = 600

@@ -166,7 +166,7 @@ def build_later(root: Path, target: Path) -> None:
     """Compile in the background of the local cluster in that folder, and tell the user. This happens only the first
     time. After a change of the sources, users decide when to compile again. ``LocalCluster.down`` stops the compiler.
     """
-    from controlplane.local.cluster import LocalCluster
+    from controlplane.qd.local_cluster.cluster import LocalCluster
 
     if is_made(target) or missing():
         return

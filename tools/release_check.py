@@ -30,8 +30,8 @@ from unittest.mock import patch
 import psutil
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.tables import table
 from controlplane.local.procfs import catches
+from controlplane.qd.cli.tables import table
 from tools.release_record import RECORD, Attempt, Outcome, ReleaseRecord
 from tools.release_steps import (
     ALIASES,

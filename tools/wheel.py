@@ -44,7 +44,7 @@ class CompiledModules(BuildHookInterface[Any]):
         """Add the examples and the modules before the files are packed."""
         if version != "standard":  # an editable install uses the sources
             return
-        # controlplane/cli/examples.py finds the examples there. Including the folder as a whole would also pack what
+        # controlplane/qd/cli/examples.py finds the examples there. Including the folder as a whole would also pack what
         # .gitignore names, such as node_modules.
         for file in Path(self.root, "examples").rglob("*"):
             name = file.relative_to(self.root).as_posix()

@@ -26,8 +26,9 @@ from chaos.faults.resources import CpuGroup, MemoryHogs
 from controlplane.base.atomic_files import replace_file
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.local import damage, pods
+from controlplane.local import pods
 from controlplane.local.procfs import ProcessStat, began_s, boot_id, catches, stat_of
+from controlplane.qd.local_cluster.faults import damage
 
 __all__ = ["ACTS", "Order", "Orders"]
 

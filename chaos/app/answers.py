@@ -22,8 +22,8 @@ from controlplane.base.low_ports import on_host
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import INGRESSES, addresses_of
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["UrlFinder"]
 

@@ -35,10 +35,10 @@ from chaos.run.runner import RunResult
 from chaos.verify import EXIT_CODES
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
-from controlplane.cli.common import CommandError, coroutine, err, find_folder, settings_of
-from controlplane.cli.options import Seconds, confirm, output_option, wants_questions
 from controlplane.kube.quantity import QuantityError, to_milli
-from controlplane.local.cluster import FOLDER
+from controlplane.qd.cli.common import CommandError, coroutine, err, find_folder, settings_of
+from controlplane.qd.cli.options import Seconds, confirm, output_option, wants_questions
+from controlplane.qd.local_cluster.cluster import FOLDER
 
 __all__ = ["app", "check_command"]
 

@@ -24,8 +24,8 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import ARCHIVE, plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import ARCHIVE, plan
 
 __all__ = ["FOLDER", "ClusterSize", "is_left", "node_names", "own_folder", "remove_cluster", "temporary_cluster"]
 

@@ -24,7 +24,7 @@ from chaos.cluster.machines import Machines
 from controlplane.base import user_namespaces
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 
 __all__ = [
     "ProvideImages",

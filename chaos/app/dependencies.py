@@ -14,8 +14,8 @@ from chaos.workload.urls import unanswered_urls
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.client import ApiClient
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["find_dependencies", "replace_restarted"]
 

@@ -20,8 +20,8 @@ from chaos.workload.objects import workload_facts
 from chaos.workload.stores import is_scratch
 from controlplane.base.text import printable
 from controlplane.client import ApiClient
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["observed_facts", "written_files"]
 

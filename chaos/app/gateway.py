@@ -17,7 +17,7 @@ from urllib.parse import urlsplit, urlunsplit
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
 from controlplane.base.errors import QuarterdeckError
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["gateway", "qd_environment"]
 

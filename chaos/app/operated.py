@@ -10,13 +10,13 @@ from dataclasses import replace
 from chaos.app.manifests import Application, Manifest, items, key_of, name_of, namespace_of
 from chaos.cluster.target import WorkloadName
 from chaos.cluster.workloads import list_messages, workload_of
-from controlplane.cli.kinds import discover
 from controlplane.client import ApiClient, NotFoundError
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from controlplane.qd.cli.kinds import discover
 
 __all__ = ["generated_workloads", "is_live", "path_of", "unready_resources", "with_generated"]
 

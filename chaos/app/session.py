@@ -57,9 +57,9 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.kinds import info_of
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.hosts import missing as hosts_missing
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.faults.hosts import missing as hosts_missing
 from node.faults.orders import RELAY_HEADLESS, FaultOrder
 
 __all__ = ["PATCH_FILE", "AppRequest", "run_session"]

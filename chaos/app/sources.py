@@ -17,10 +17,10 @@ from chaos.app.manifests import DEFINITION, Application, Manifest, application_o
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB
 from controlplane.base.text import TextError, read_text
-from controlplane.cli.manifests import Manifests, parse_manifests, read_manifests
 from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import built_in_kinds
+from controlplane.qd.cli.manifests import Manifests, parse_manifests, read_manifests
 
 __all__ = ["ChartOptions", "read_application"]
 

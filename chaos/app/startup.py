@@ -22,15 +22,15 @@ from chaos.cluster.target import WorkloadName
 from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload, workload_of
 from chaos.workload.application import container, manifest, replicated
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.cli.kinds import discover
-from controlplane.cli.manifests import refusal_text
 from controlplane.client import ApiError, GrpcClient, NotFoundError, UnavailableError
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.ingresses import INGRESS_CLASSES
 from controlplane.kube.objects import node_is_ready
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.qd.cli.kinds import discover
+from controlplane.qd.cli.manifests import refusal_text
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["Startup"]
 

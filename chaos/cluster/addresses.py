@@ -12,10 +12,10 @@ from chaos.cluster.workloads import list_messages, read_workload
 from controlplane.base.errors import ConfigError
 from controlplane.client import ApiClient
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Container, PodSpec, Service, ServicePort
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressRule
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["resolve_url", "service_url"]
 

@@ -11,7 +11,7 @@ from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted
 from controlplane.base.errors import ConfigError
 from controlplane.client import ApiClient, GrpcClient
 from controlplane.kube.kinds import names_of
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["NO_CHOICE", "TargetChoice"]
 

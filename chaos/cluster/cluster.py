@@ -27,7 +27,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import ApiClient, EtcdClient, GrpcClient
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["NAMESPACE", "OWN_KEYS", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from chaos.cluster.machines import own_environment, qd_program
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["run_qd"]
 

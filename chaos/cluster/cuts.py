@@ -13,8 +13,8 @@ from chaos.cluster.links import directed, links_of
 from chaos.cluster.undo import Entry, Injection, Undo, UndoList, only_one
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local import hints
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster import hints
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["LinkCuts"]
 

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from chaos.cluster.undo import FaultError
-from controlplane.local import containerd
-from controlplane.local.containerd_image import PAUSE, find_busybox, write_archive
-from controlplane.local.hosts import Hosts
 from controlplane.local.procfs import stat_of
+from controlplane.qd.local_cluster import containerd
+from controlplane.qd.local_cluster.containerd_image import PAUSE, find_busybox, write_archive
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 
 __all__ = ["CUT_OFF", "KILL", "RECONNECT", "RESTART", "TEST_SETTINGS", "KubeletMachine", "missing", "remove_cgroup"]
 

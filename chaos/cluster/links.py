@@ -28,13 +28,13 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from chaos.cluster.undo import FaultError
-from controlplane.local import hints
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.hosts import OUTSIDE, Hosts, HostsError, Link
-from controlplane.local.hosts import missing as hosts_missing
 from controlplane.local.processes import Processes
-from controlplane.local.relay import STATS_S, RelayFiles
-from controlplane.local.spec import RELAY
+from controlplane.qd.local_cluster import hints
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE, Hosts, HostsError, Link
+from controlplane.qd.local_cluster.faults.hosts import missing as hosts_missing
+from controlplane.qd.local_cluster.faults.relay import STATS_S, RelayFiles
+from controlplane.qd.local_cluster.spec import RELAY
 
 __all__ = ["OUTSIDE", "Link", "Links", "links_of"]
 

@@ -26,13 +26,13 @@ from chaos.cluster.machines import Machines
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.local import pods as local_pods
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.hosts import Hosts
-from controlplane.local.hosts import missing as hosts_missing
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError, Processes
-from controlplane.local.spec import ClusterSpec, NodeSpec, ReplicaSpec
-from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.faults.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import missing as hosts_missing
+from controlplane.qd.local_cluster.spec import ClusterSpec, NodeSpec, ReplicaSpec
+from controlplane.qd.machine.settings import MachineSettings, pki_of
 from node.runtime.helper.linux import setns
 
 __all__ = [
@@ -56,7 +56,7 @@ GUEST: Final = "guest"
 CLIENT: Final = "chaos-client"
 #: The size of each machine's disk. It is in memory, and takes only as much as it holds.
 _DISK_MIB: Final = 1024
-#: The networks of ``controlplane.local.hosts`` from which the cluster takes a free one.
+#: The networks of ``controlplane.qd.local_cluster.faults.hosts`` from which the cluster takes a free one.
 _NETWORKS: Final = range(480, 512)
 #: The processes that ``qd server`` and ``qd join`` supervise.
 _PROCESSES: Final = ("replica", "agent")

@@ -8,7 +8,7 @@ from typing import Final
 
 from chaos.cluster.machines import Machines
 from chaos.cluster.undo import FaultError
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 
 __all__ = ["MachineDisk"]
 

@@ -1,4 +1,4 @@
-"""Test machines: hosts on one switch (``controlplane.local.hosts``) that run nothing except ``qd``, as users type it.
+"""Test machines: hosts on one switch (``controlplane.qd.local_cluster.faults.hosts``) that run nothing except ``qd``, as users type it.
 
 A machine has its own network and its own data folder. It can lose its link or its power. The caller's own process is a
 client outside: it reaches every machine through the switch. All methods block, and need root.
@@ -27,12 +27,12 @@ import psutil
 
 from chaos.cluster.undo import FaultError
 from controlplane.base.directories import unmount_below
-from controlplane.local import etcd
-from controlplane.local.hosts import OUTSIDE, Hosts
 from controlplane.local.ports import free_port
 from controlplane.local.processes import Processes
 from controlplane.local.procfs import boot_id, catches
-from controlplane.local.spec import STORE_VARIABLE
+from controlplane.qd.local_cluster import etcd
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE, Hosts
+from controlplane.qd.local_cluster.spec import STORE_VARIABLE
 from node.layout import Layout
 from node.runtime import procs
 from node.runtime.pod_logs import PodLogs

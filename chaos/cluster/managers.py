@@ -13,8 +13,8 @@ import psutil
 
 from controlplane.client import EtcdClient
 from controlplane.client.fenced import MANAGER_KEY
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.procfs import stat_of
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["Appointment", "active_managers", "appointment", "manager_process"]
 

@@ -21,9 +21,9 @@ from controlplane.client import ApiClient, Informer, OperatorClient
 from controlplane.client.operator_client import leader_of
 from controlplane.kube.pod_mobility import lost_mark
 from controlplane.local import pods as local_pods
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.channel import Credentials
 
 __all__ = [

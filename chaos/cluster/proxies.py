@@ -14,9 +14,9 @@ from chaos.cluster.workloads import workload_of
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.directories import socket_address
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import EDGE
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import EDGE
 from node.faults.orders import LEASE_S, LINE_BYTES_MAX, CallerPod, CallTally, FaultOrder
 from node.layout import Layout, read_json
 

@@ -22,11 +22,11 @@ import grpc
 
 from chaos.cluster.undo import FaultError
 from controlplane.base.errors import ConfigError
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
-from controlplane.local.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.pb.quarterdeck.v1 import chaos_pb2 as pb
 from controlplane.pb.quarterdeck.v1.chaos_pb2_grpc import ChaosAgentStub
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.transport.tls import Reloader
 
 __all__ = ["RemoteCluster"]

@@ -24,7 +24,7 @@ from chaos.cluster.undo import UndoList, only_one
 from chaos.ctk.safeguards import make_safeguards_strict
 from chaos.run.watchdog import expiry_command, watchdog
 from controlplane.base.errors import ConfigError
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["RUN", "ToolkitRun", "attach", "is_interruption", "is_toolkit"]
 

@@ -31,10 +31,10 @@ from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
 from controlplane.kube.encoding.config_file import read_settings_file
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
-from controlplane.local import hints
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import ClusterSpec
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
+from controlplane.qd.local_cluster import hints
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import ClusterSpec
 
 __all__ = ["FAULTS", "app_address", "reload_plan", "why_not"]
 

@@ -17,7 +17,7 @@ from chaos.faults.fault import Fault, known, number
 from chaos.faults.process import restart
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local.clocks import Clocks, library
+from controlplane.qd.local_cluster.faults.clocks import Clocks, library
 
 __all__ = ["FAULTS"]
 

@@ -38,7 +38,7 @@ from chaos.faults.small_disk import missing as small_disk_missing
 from chaos.judge.claims import UNSYNCED_TAIL
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local import damage
+from controlplane.qd.local_cluster.faults import damage
 
 __all__ = ["FAULTS", "DiskFault", "armed", "until_dead"]
 

@@ -13,9 +13,9 @@ from chaos.faults.fault import Fault, known
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client.members_client import MembersClient
-from controlplane.local import etcd, hints
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.rpc_pb2_grpc import MaintenanceStub
+from controlplane.qd.local_cluster import etcd, hints
 from controlplane.transport.channel import new_channel
 
 __all__ = ["FAULTS"]

@@ -21,7 +21,7 @@ from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
 from chaos.faults.machines import OnFleet, OnMachines, machines_of
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 
 __all__ = ["FAULTS"]
 

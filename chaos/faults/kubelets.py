@@ -21,12 +21,12 @@ from controlplane.base.rand import Rand
 from controlplane.client import ApiClient
 from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import node_is_ready, pod_is_ready
-from controlplane.local import hints
-from controlplane.local.containerd_image import IMAGE
-from controlplane.local.hosts import Hosts
-from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.qd.local_cluster import hints
+from controlplane.qd.local_cluster.containerd_image import IMAGE
+from controlplane.qd.local_cluster.faults.hosts import Hosts
+from controlplane.qd.machine.kubeadm import KubeletTokens, kubeadm_command
 
 __all__ = ["FAULTS", "FIRST", "has_moved", "is_given_up", "is_replaced"]
 

@@ -24,8 +24,8 @@ from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.members_client import MembersClient
-from controlplane.local import damage
 from controlplane.pb.etcd import rpc_pb2
+from controlplane.qd.local_cluster.faults import damage
 
 __all__ = ["FAULTS"]
 

@@ -19,10 +19,10 @@ from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, known
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.cli.kinds import discover
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.encoding.values import at
+from controlplane.qd.cli.kinds import discover
 
 __all__ = ["DISPOSABLE", "FAULTS", "NO_RESTIC"]
 

@@ -22,7 +22,7 @@ from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, known, number, word
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local import hints
+from controlplane.qd.local_cluster import hints
 
 __all__ = ["FAULTS", "cut_off", "ring"]
 

@@ -18,17 +18,17 @@ from chaos.faults.added_nodes import remove_unless_needed
 from chaos.faults.fault import Fault, integer, known, nodes_only, number
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
-from controlplane.cli.eviction import NodeEviction, pods_of_node
-from controlplane.cli.rollout import RolloutError, rollout_state
 from controlplane.client import ApiError, NotFoundError
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.kube.objects import queue_key
-from controlplane.local.spec import NODES_MAX
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+from controlplane.qd.cli.eviction import NodeEviction, pods_of_node
+from controlplane.qd.cli.rollout import RolloutError, rollout_state
+from controlplane.qd.local_cluster.spec import NODES_MAX
 
 __all__ = ["FAULTS", "rollout_progress", "workload_in"]
 

@@ -14,9 +14,9 @@ from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, integer, known
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local.etcd_restore import restore_store
-from controlplane.local.restore import restore_replicas
-from controlplane.local.snapshot_file import Restored, plan_of, restore_live
+from controlplane.qd.local_cluster.etcd_restore import restore_store
+from controlplane.qd.local_cluster.restore import restore_replicas
+from controlplane.qd.local_cluster.snapshot_file import Restored, plan_of, restore_live
 
 __all__ = ["FAULTS", "restore"]
 

@@ -8,7 +8,7 @@ import sys
 from typing import Final
 
 from controlplane.base.low_ports import on_host
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from node.dns import dns_message
 from node.dns.cluster_names import DOMAIN
 from node.dns.dns_server import PORT, address_for

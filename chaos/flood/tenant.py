@@ -14,7 +14,7 @@ from typing import Any, Final
 from chaos.cluster.undo import FaultError
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.base.sharing import OWNER_ONLY_LABEL
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 
 __all__ = [

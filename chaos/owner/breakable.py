@@ -25,8 +25,8 @@ from chaos.owner.site import Site
 from chaos.owner.steps import CLAIMS, LOCAL_NODE, LOCAL_REPLICAS, MACHINES, REPLICAS
 from chaos.workload.fleet import ROWS_PORT, rows_objects
 from controlplane.local import pods
-from controlplane.local.cluster import LocalCluster
-from controlplane.machine.settings import MachineSettings
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.machine.settings import MachineSettings
 
 __all__ = ["QUOTA_BYTES", "BreakableCluster", "BreakableLocalCluster", "BreakableMachines"]
 

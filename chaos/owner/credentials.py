@@ -16,7 +16,7 @@ from chaos.owner.rules import BINDING, CERTIFICATE, JOIN_TOKEN, MACHINE_CERTIFIC
 from chaos.owner.site import Site
 from chaos.owner.steps import REPLICAS, SPARE
 from controlplane.base import identity
-from controlplane.machine.settings import PORT, MachineSettings, pki_of
+from controlplane.qd.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.transport.tls import TlsFiles
 
 __all__ = ["Credentials"]

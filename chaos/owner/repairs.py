@@ -21,8 +21,8 @@ from chaos.owner.repair_rules import RepairRecord
 from chaos.owner.steps import Breakage
 from chaos.owner.witness import Witness
 from chaos.tracebacks import LogWatch, summary, unexpected_errors
-from controlplane.local import etcdctl
-from controlplane.machine.settings import pki_of
+from controlplane.qd.local_cluster import etcdctl
+from controlplane.qd.machine.settings import pki_of
 
 __all__ = ["RepairPlayer"]
 

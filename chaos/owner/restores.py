@@ -27,8 +27,8 @@ from chaos.experiment.generated import DrawnStep
 from chaos.owner.installation import BackupLocation, Installation, OwnerRestore, RestoreRecord
 from chaos.tracebacks import LogWatch, summary, unexpected_errors
 from controlplane.base.clock import Clock
-from controlplane.local.hosts import OUTSIDE
-from controlplane.machine.settings import MachineSettings
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
+from controlplane.qd.machine.settings import MachineSettings
 
 __all__ = ["RestorePlayer"]
 

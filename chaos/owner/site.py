@@ -29,9 +29,9 @@ from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.revocations import Revocations
 from controlplane.local import pods
-from controlplane.local.hosts import OUTSIDE
-from controlplane.machine.settings import pki_of
-from controlplane.machine.unit import EXIT_REMOVED, NAME
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
+from controlplane.qd.machine.settings import pki_of
+from controlplane.qd.machine.unit import EXIT_REMOVED, NAME
 
 __all__ = ["Site"]
 

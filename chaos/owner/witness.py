@@ -14,7 +14,7 @@ from chaos.cluster.undo import FaultError
 from chaos.owner.breakable import QUOTA_BYTES, BreakableCluster
 from chaos.owner.repair_rules import RepairObservation
 from chaos.workload.fleet import ROWS_PORT
-from controlplane.machine.settings import pki_of
+from controlplane.qd.machine.settings import pki_of
 
 __all__ = ["Witness"]
 

@@ -1,6 +1,6 @@
 """A chart with a time axis. It consists of a drawing, which the browser stretches, and labels, which keep their size.
 
-All charts of a page share the same time axis. The style sheet (``controlplane/console/page/look.css``) computes
+All charts of a page share the same time axis. The style sheet (``controlplane/qd/console/page/look.css``) computes
 positions on that axis from variables of the surrounding element. So a script can zoom by setting two numbers, and
 without a script the whole run is visible. The live curves of the console use the same parts.
 

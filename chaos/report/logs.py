@@ -17,7 +17,7 @@ from chaos.history import Header
 from chaos.judge.availability import Window
 from chaos.judge.findings import Verdict
 from chaos.report.plots import FaultSpan, whole_s
-from controlplane.console.log_text import plain_log
+from controlplane.qd.console.log_text import plain_log
 
 __all__ = ["LogExcerpt", "LogLines", "logged"]
 

@@ -49,7 +49,7 @@ _NAMED_MAX: Final = 5
 #: Maximum length of a violation, which may contain whole values. report.json has the complete texts.
 _TEXT_MAX: Final = 300
 #: Style sheet and scripts that this page shares with the console.
-_SHARED: Final = files("controlplane.console").joinpath("page")
+_SHARED: Final = files("controlplane.qd.console").joinpath("page")
 _OWN: Final = files("chaos.report")
 
 

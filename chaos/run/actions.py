@@ -26,12 +26,12 @@ from chaos.run.probes import PROBES, store_leader
 from chaos.run.steady_state import SteadyState
 from chaos.run.trial import BlastRadiusError, Trial, catalogue_of
 from controlplane.base.rand import SeededRand
-from controlplane.cli.common import CliSettings
-from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.client import EtcdClient
-from controlplane.local.etcd_restore import save_store, snapshot_revision
-from controlplane.local.snapshot_file import RESTORES_KEY, contents, verify
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
+from controlplane.qd.cli.common import CliSettings
+from controlplane.qd.cli.snapshot.save import save_snapshot
+from controlplane.qd.local_cluster.etcd_restore import save_store, snapshot_revision
+from controlplane.qd.local_cluster.snapshot_file import RESTORES_KEY, contents, verify
 
 __all__ = [
     "ACTIONS",

@@ -14,8 +14,8 @@ from typing import Final
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import DeviationError, FaultError
 from controlplane.base.cancellation import keep_cancellation, shielded
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.kubeconfig import write_kubeconfig
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.kubeconfig import write_kubeconfig
 
 __all__ = ["OUTPUT_BYTES_MAX", "CommandOutcome", "CommandTimeoutError", "cluster_environment", "run_command"]
 

@@ -20,7 +20,7 @@ from chaos.cluster.undo import Entry, UndoList, only_one
 from chaos.run.trial import undo_entry
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["expire"]

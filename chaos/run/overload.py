@@ -19,7 +19,7 @@ from chaos.judge.budgets import TrialBudgets
 from chaos.judge.overload import LOAD_RECOVERED
 from chaos.run.trial import Trial
 from controlplane.base.limits import MIB
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["delete_noisy_account", "load_recovers", "observing_strain"]
 

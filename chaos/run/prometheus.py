@@ -18,9 +18,9 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.tether import tethered
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.ports import free_port
-from controlplane.local.prometheus import find_program
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.prometheus import find_program
 
 __all__ = ["PrometheusError", "TemporaryPrometheus", "hurried", "temporary_prometheus"]
 

@@ -57,8 +57,8 @@ from controlplane.base.private_files import write_private_text
 from controlplane.base.rand import SystemRand
 from controlplane.client import NotFoundError
 from controlplane.client.etcd_client import Acknowledged, prefix_end
-from controlplane.local import hints
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster import hints
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["Conductor", "RunResult", "check_runnable", "heal_cluster", "put_back", "run", "undo_left"]
 

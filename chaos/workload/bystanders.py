@@ -32,7 +32,7 @@ from chaos.history import Op, Recorder
 from chaos.workload.pace import Pace
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 
 __all__ = ["BYSTANDER_PARTS", "Bystanders", "QuickStreak"]

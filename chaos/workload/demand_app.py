@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from chaos.cluster.undo import ImpossibleError
 from controlplane.kube.pod_amounts import amounts
-from controlplane.local.containerd_image import IMAGE
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.qd.local_cluster.containerd_image import IMAGE
 
 __all__ = ["APP", "LABELS", "NAMESPACE", "NODES_ADDED_MAX", "PODS_FIRST", "PORT", "autoscaler", "manifests"]
 

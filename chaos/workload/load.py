@@ -35,7 +35,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, EtcdClient
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.channel import Credentials
 
 __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]

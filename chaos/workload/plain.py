@@ -32,10 +32,10 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.options import split_address
 from controlplane.client import AlreadyExistsError, ApiClient
-from controlplane.local.cluster import EVERY_NAME, LocalCluster
-from controlplane.local.kubeconfig import shared_address
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc
+from controlplane.qd.local_cluster.cluster import EVERY_NAME, LocalCluster
+from controlplane.qd.local_cluster.kubeconfig import shared_address
 from controlplane.transport.channel import credentials_now
 
 __all__ = ["PlainClients"]

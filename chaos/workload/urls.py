@@ -28,7 +28,7 @@ from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient,
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]
 

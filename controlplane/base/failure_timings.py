@@ -16,7 +16,7 @@ PULSE_SILENT_ROUNDS: Final = 3
 #: A silent machine is dead after this time, so an outage of five seconds ends no connection.
 PULSE_DEAD_S: Final = 7.5
 
-# -- the election of a movable address (``machine.movable``) -----------------------------------------------------------
+# -- the election of a movable address (``qd.machine.movable``) -----------------------------------------------------------
 
 ADVERT_S: Final = 0.2
 #: After this time without an advert, the fittest machines begin to probe.

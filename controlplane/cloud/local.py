@@ -80,7 +80,7 @@ class LocalProvider(CloudProvider):
     name: ClassVar[str] = "local"
     listed_within_s: ClassVar[float] = 10.0  # a file is the list, so only a call of an earlier leader can be missing
     #: The command that starts and removes agents.
-    qd: ClassVar[tuple[str, ...]] = (sys.executable, "-c", "from controlplane.cli.main import main; main()")
+    qd: ClassVar[tuple[str, ...]] = (sys.executable, "-c", "from controlplane.qd.cli.main import main; main()")
 
     def __init__(self, config: Path | None = None) -> None:
         super().__init__(config)

@@ -18,13 +18,13 @@ import click
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
-from controlplane.cli.options import (
+from controlplane.envtest.quick_start import prepare_imports
+from controlplane.envtest.scripts import default_folder, variables, write_scripts
+from controlplane.qd.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
+from controlplane.qd.cli.options import (
     output_option,
     print_json,
 )
-from controlplane.envtest.quick_start import prepare_imports
-from controlplane.envtest.scripts import default_folder, variables, write_scripts
 
 __all__ = ["envtest"]
 

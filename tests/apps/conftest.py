@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.local.containerd import missing
+from controlplane.qd.local_cluster.containerd import missing
 from tests.apps.images import build_images, import_images
 from tests.apps.public_images import IMAGES
 from tests.conftest import not_run

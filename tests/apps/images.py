@@ -24,8 +24,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
-from controlplane.local.containerd_image import write_images
-from controlplane.local.spec import CONTAINERD
+from controlplane.qd.local_cluster.containerd_image import write_images
+from controlplane.qd.local_cluster.spec import CONTAINERD
 from tools import debian
 from tools.debian import DebianPackages, account_files, add_files, run_step
 

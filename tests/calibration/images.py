@@ -10,7 +10,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.local.containerd_image import write_images
+from controlplane.qd.local_cluster.containerd_image import write_images
 from tools.debian import DebianPackages, account_files, add_files, run_step
 
 

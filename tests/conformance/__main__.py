@@ -21,7 +21,7 @@ from typing import Final
 import pytest
 
 from chaos.tracebacks import unexpected_errors
-from controlplane.local.containerd import missing
+from controlplane.qd.local_cluster.containerd import missing
 from tests.conformance.cluster import running_cluster
 from tests.conformance.results import FAILED, NOT_RUN, PASSED, RUNTIMES, read_results, record_results
 from tests.e2e.support import REPOSITORY

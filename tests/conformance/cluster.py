@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from controlplane.local.containerd_image import find_busybox, write_archive
+from controlplane.qd.local_cluster.containerd_image import find_busybox, write_archive
 from tests.apps.images import Image, build_images, import_images
 from tests.conformance.support import IMAGE, IMAGE_ENTRYPOINT, IMAGE_NONROOT, PATIENCE
 from tests.e2e.support import REPOSITORY, Qd

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.local.containerd_image import IMAGE, find_busybox, write_archive
 from controlplane.pb.k8s.core_v1_pb2 import Container, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
+from controlplane.qd.local_cluster.containerd_image import IMAGE, find_busybox, write_archive
 from node.images.store import ImageStore
 from node.layout import Layout
 from node.rules.resize import ContainerSize

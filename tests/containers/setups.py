@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.local.containerd import missing
-from controlplane.local.containerd_image import find_busybox, write_images
+from controlplane.qd.local_cluster.containerd import missing
+from controlplane.qd.local_cluster.containerd_image import find_busybox, write_images
 from tests.conftest import find_program, not_run
 from tests.e2e.support import QD, Qd, wait_until
 from tests.plain_user import as_plain_user

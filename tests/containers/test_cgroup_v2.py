@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.containerd_image import find_busybox
+from controlplane.qd.local_cluster.containerd_image import find_busybox
 from tests.conftest import not_run
 from tests.containers.cgroup_guest import ANSWERS
 from tests.e2e.support import REPOSITORY

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.containerd_image import find_busybox, write_archive
+from controlplane.qd.local_cluster.containerd_image import find_busybox, write_archive
 from tests.conftest import not_run
 from tests.e2e.support import REPOSITORY
 

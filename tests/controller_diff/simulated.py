@@ -20,11 +20,11 @@ from controlplane.client.typed import TypedClient
 from controlplane.etcd.kv import LocalKV
 from controlplane.kube.errors import ApiError
 from controlplane.kube.kinds import unwrap_any, wrap
-from controlplane.local.spec import STORE_VARIABLE
 from controlplane.manager import leases
 from controlplane.manager.workers import Workers
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.qd.local_cluster.spec import STORE_VARIABLE
 from controlplane.store.store import Store
 from tests.controller_diff.faults import FaultyCalls
 from tests.controller_diff.player import KINDS, WATCHED, Player, priority_classes

@@ -8,7 +8,7 @@ from pathlib import Path
 import yaml
 
 from controlplane.base import identity
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.support import QD, Qd, wait_until
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from chaos.cluster.kubelet_machine import KubeletMachine, missing
-from controlplane.local.containerd_image import IMAGE
+from controlplane.qd.local_cluster.containerd_image import IMAGE
 from tests.conftest import not_run
 from tests.e2e.machines import PATIENCE_S, Machines
 from tests.e2e.support import QD, wait_until

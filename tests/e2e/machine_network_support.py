@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.base.directories import unmount_below
-from controlplane.local import containerd
-from controlplane.local.containerd_image import find_busybox, write_archive
+from controlplane.qd.local_cluster import containerd
+from controlplane.qd.local_cluster.containerd_image import find_busybox, write_archive
 from tests.conftest import not_run
 from tests.e2e.machines import PATIENCE_S, Machines
 from tests.e2e.subnets import Subnets
@@ -143,7 +143,7 @@ class Cluster:
 
     def remove_network(self, name: str) -> None:
         call = (
-            "import sys, pathlib\nfrom controlplane.machine import routes, settings\n"
+            "import sys, pathlib\nfrom controlplane.qd.machine import routes, settings\n"
             "folder = pathlib.Path(sys.argv[1])\n"
             "routes.remove_network(folder, settings.MachineSettings.load(folder))"
         )

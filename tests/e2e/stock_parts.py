@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.local.ports import is_free
-from controlplane.local.spec import PORT_BASE_MAX
+from controlplane.qd.local_cluster.spec import PORT_BASE_MAX
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import Qd, wait_until
 

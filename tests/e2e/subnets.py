@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 
 #: The link between the routers carries smaller packets than the subnets do.
 _MTU = "1400"

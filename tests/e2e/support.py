@@ -16,7 +16,7 @@ from typing import Any
 
 import psutil
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.waiting import wait_until as wait_until
 from tools.harness.cluster import ClusterUnderTest
 

@@ -17,7 +17,7 @@ import pytest
 
 from chaos.flood.kube import KubeClient, kube_client
 from chaos.flood.simulated_agent import credentials_of_node
-from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.transport.tls import client_context
 from tests.e2e.machine_network_support import Cluster, network_pod
 from tests.e2e.machines import PATIENCE_S, Machines

@@ -14,7 +14,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.remote import RemoteCluster
 from chaos.faults import fault_named, missing
 from controlplane.base.rand import SeededRand
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import Reloader
 from tests.e2e.chaos_agent_support import agent
 from tests.e2e.support import PATIENCE_S, SLACK, WEB, Qd

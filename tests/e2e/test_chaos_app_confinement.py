@@ -15,8 +15,8 @@ import pytest
 from chaos.app.confinement import confine_machines
 from chaos.cluster.machines import machines_on
 from chaos.workload.application import container, manifest, replicated
-from controlplane.local.containerd_image import find_busybox, write_archive
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.containerd_image import find_busybox, write_archive
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 from tests.e2e.images_support import PrivateRegistry
 from tests.e2e.support import QD, Qd
 from tests.plain_user import as_plain_user

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.procfs import stat_of
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.chaos_agent_support import agent
 from tests.e2e.chaos_support import chaos_run, undo_list
 from tests.e2e.support import QD, WEB, Qd, cluster_up, wait_until

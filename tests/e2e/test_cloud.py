@@ -6,7 +6,7 @@ import urllib.request
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from tests.e2e.support import wait_until
 from tests.golden.make_place import APPLICATION
 from tools.debian import run_step

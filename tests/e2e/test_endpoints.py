@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.etcdctl import environment as etcdctl_environment
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.etcdctl import environment as etcdctl_environment
 from tests.conftest import find_program
 from tests.e2e.conftest import SHARED_PORT_BASE
 from tests.e2e.support import PATIENCE_S, Qd, wait_until

@@ -15,10 +15,10 @@ from chaos.faults import fault_named
 from chaos.faults.disks import until_dead
 from chaos.faults.small_disk import missing as small_disk_missing
 from controlplane.base.rand import SeededRand
-from controlplane.local.clocks import library
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.damage import flip_bit, restore
 from controlplane.pb.etcd import rpc_pb2
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.faults.clocks import library
+from controlplane.qd.local_cluster.faults.damage import flip_bit, restore
 from controlplane.raft.snapshots import SNAPSHOT_DIR
 from tests.conftest import not_run
 from tests.e2e.support import PATIENCE_S, Qd

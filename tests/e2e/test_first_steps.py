@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.etcdctl import environment as etcdctl_environment
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.etcdctl import environment as etcdctl_environment
 from tests.conftest import find_program
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, WEB, Qd

@@ -22,10 +22,10 @@ import pytest
 from controlplane.base.options import split_address
 from controlplane.client import GrpcClient
 from controlplane.client.etcd_client import Acknowledged, EtcdClient
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.kubeconfig import kubeconfig_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd
 from tests.ports import free_port
 from tests.waiting import settle

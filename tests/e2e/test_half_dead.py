@@ -15,7 +15,7 @@ from chaos.run.machines import start_machines
 from chaos.workload.application import SERVICE_PORT, application
 from chaos.workload.fleet import fleet_objects
 from chaos.workload.fresh import fetch
-from controlplane.local.containerd_image import IMAGE
+from controlplane.qd.local_cluster.containerd_image import IMAGE
 from node.dns.dns_server import address_for
 from tests.e2e.machine_network_support import running_containerd
 from tests.e2e.support import wait_until

@@ -16,7 +16,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.faults import fault_named
 from chaos.judge.checks.stateful import AGAIN, NEVER_TWO
 from controlplane.base.rand import SeededRand
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.support import PATIENCE_S, WEB, Qd
 
 #: Maps each fault to the parameters with which it has an effect within a second or two, even between idle replicas.

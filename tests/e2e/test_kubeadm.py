@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART
-from controlplane.local.containerd_image import IMAGE
+from controlplane.qd.local_cluster.containerd_image import IMAGE
 from tests.e2e.kubelets import (
     NEEDS_KUBELET,
     WAIT,

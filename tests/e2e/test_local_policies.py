@@ -11,7 +11,7 @@ import pytest
 
 from chaos.workload.application import container, manifest, replicated
 from controlplane.kube.network_policies import INGRESS_PEER
-from controlplane.local.containerd_image import IMAGE, find_busybox, write_archive
+from controlplane.qd.local_cluster.containerd_image import IMAGE, find_busybox, write_archive
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
 from tests.unit.node.policy.support import app

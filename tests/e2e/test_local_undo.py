@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.etcd_restore import save_store
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.etcd_restore import save_store
 from tests.e2e.support import Qd
 
 

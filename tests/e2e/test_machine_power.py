@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.machine.settings import PORT
+from controlplane.qd.machine.settings import PORT
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import WEB, wait_until
 

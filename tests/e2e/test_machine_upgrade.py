@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.machine.settings import pki_of
+from controlplane.qd.machine.settings import pki_of
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on, release
 from tests.e2e.support import wait_until
 from tests.e2e.upgrades import container_pids, no_write_fails
-from tests.unit.cli.commands import qd
+from tests.unit.qd.cli.commands import qd
 
 pytestmark = [pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(600)]
 

@@ -8,9 +8,9 @@ import subprocess
 import grpc
 import pytest
 
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.prometheus import get
 from tests.e2e.support import Qd
 from tests.manual.metrics import declarations

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.etcdctl import run_on_snapshot
+from controlplane.qd.local_cluster.etcdctl import run_on_snapshot
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.stock_parts import (
     CONTROLLER_FLAGS,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.containerd_image import IMAGE
+from controlplane.qd.local_cluster.containerd_image import IMAGE
 from tests.e2e.machine_network_support import ECHO, Cluster, network_pod, running_containerd
 from tests.e2e.machines import PATIENCE_S, Machines
 from tests.e2e.subnets import subnets

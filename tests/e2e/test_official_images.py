@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from controlplane.base.low_ports import OFFSET
-from controlplane.local.containerd_image import find_busybox
+from controlplane.qd.local_cluster.containerd_image import find_busybox
 from tests.conftest import not_run
 from tests.e2e.images_support import PrivateRegistry
 from tests.e2e.kubectl_support import Kubectl

@@ -36,7 +36,7 @@ def qd(tmp_path):
     environment = {**made.environment, "PYTHONPATH": str(releases.source_of(PREVIOUS.number, tmp_path / "old"))}
 
     def old(*words):
-        command = [sys.executable, "-c", "from controlplane.cli.main import main; main()", *words]
+        command = [sys.executable, "-c", "from controlplane.qd.cli.main import main; main()", *words]
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
 

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from controlplane.api.access.default_roles import ON_CALL
-from controlplane.cli.main import cli
+from controlplane.qd.cli.main import cli
 from tests.e2e.prometheus import get, printed_configuration, running_prometheus
 from tests.e2e.support import PATIENCE_S, QD, REPOSITORY, WEB, Qd, cluster_up, wait_until
 

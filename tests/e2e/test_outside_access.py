@@ -14,7 +14,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import node
 from controlplane.base.pki import Authority
-from controlplane.machine.settings import PORT
+from controlplane.qd.machine.settings import PORT
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import WEB, wait_until
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.prometheus import running_prometheus
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd, wait_until
 

@@ -19,9 +19,9 @@ from contextlib import contextmanager
 import pytest
 
 from chaos import releases
-from controlplane.local import containerd_image
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.relay import RelayFiles
+from controlplane.qd.local_cluster import containerd_image
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.faults.relay import RelayFiles
 from tests.e2e.support import PATIENCE_S, WEB, Qd, wait_until
 from tests.go_programs import built
 

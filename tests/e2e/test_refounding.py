@@ -10,7 +10,7 @@ import urllib.request
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.support import PATIENCE_S, Qd, cluster_up, wait_until
 
 pytestmark = pytest.mark.timeout(400)

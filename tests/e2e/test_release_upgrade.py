@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.releases import PREVIOUS
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import REPOSITORY, wait_until
 from tests.e2e.upgrades import container_pids, no_write_fails

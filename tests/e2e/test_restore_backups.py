@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.support import cluster_up
 from tests.waiting import wait_until
 

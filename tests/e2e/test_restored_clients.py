@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from controlplane.client import EtcdClient, ExpiredError, GrpcClient
-from controlplane.local.etcd_restore import save_store
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.qd.local_cluster.etcd_restore import save_store
 from controlplane.store.restores import RESTORED_TEXT, RESTORES_KEY
 from tests.e2e.support import PATIENCE_S, Qd, cluster_up, wait_until
 

@@ -9,7 +9,7 @@ import pytest
 
 from chaos import releases
 from controlplane.base.releases import PREVIOUS
-from controlplane.machine.settings import MachineSettings
+from controlplane.qd.machine.settings import MachineSettings
 from tests.e2e.support import WEB, Qd
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

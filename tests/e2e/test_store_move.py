@@ -20,9 +20,10 @@ from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.interface import AlreadyExistsError, ApiError, UnavailableError
 from controlplane.client.shared import SharedInformers
 from controlplane.external.keys import MOVE_KEY
-from controlplane.local import etcdctl, pods
-from controlplane.local.cluster import LocalCluster
+from controlplane.local import pods
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.qd.local_cluster import etcdctl
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.replica.moving.saved import load_store
 from tests.e2e.support import PATIENCE_S, QD, WEB, Qd, wait_until
 from tests.integration.guarded_etcd import guarded_etcd

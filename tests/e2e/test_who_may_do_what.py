@@ -22,7 +22,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.base import identity
 from controlplane.local.pki import Pki
-from controlplane.machine.tokens import JoinToken, authority_digest
+from controlplane.qd.machine.tokens import JoinToken, authority_digest
 from controlplane.transport.channel import new_channel
 from controlplane.transport.tls import TlsFiles
 from tests.e2e.machines import PATIENCE_S, machines_on

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from controlplane.client import EtcdClient
-from controlplane.machine.settings import pki_of
+from controlplane.qd.machine.settings import pki_of
 from controlplane.transport.tls import Reloader
 from tests.e2e.machines import Machines
 from tools.harness.writer import TimedWriter

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controlplane.machine.movable import frames
-from controlplane.machine.movable.election import AddressElection, Message, MessageKind
+from controlplane.qd.machine.movable import frames
+from controlplane.qd.machine.movable.election import AddressElection, Message, MessageKind
 from tests.fuzz.support import CUT
 
 _ME, _OTHER = b"myself", b"sender"

@@ -24,11 +24,11 @@ import grpc
 from chaos import releases
 from controlplane.client import OperatorClient
 from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE
-from controlplane.local.cluster import FOLDER, LocalCluster
-from controlplane.local.spec import ClusterSpec, plan
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.spec import ClusterSpec, plan
 from controlplane.recovery.restore import plan_of
 from controlplane.transport.channel import new_channel
 from tests.golden.make_place import make_place
@@ -52,8 +52,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from chaos.history import Event, Header, ListedKey, Listing, Op, Recorder
 from controlplane.base.clock import SystemClock
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 
 root = Path(sys.argv[1])
 cluster = LocalCluster.create(root, plan(replicas=1, nodes=1, port_base=int(sys.argv[2])))
@@ -66,8 +66,8 @@ with Recorder(root / "history.jsonl", header, SystemClock()) as r:
     r.event(Event(1, "p/a", "v", 2, 1, 3))
     r.mark("leader-kill", 1, "begin")
     r.listing(Listing("final", 0, 2, 9, [ListedKey("p/a", "v", 2, 2, 1)]))
-if find_spec("controlplane.machine") is not None:
-    from controlplane.machine.settings import MachineSettings
+if find_spec("controlplane.qd.machine") is not None:
+    from controlplane.qd.machine.settings import MachineSettings
     MachineSettings("m1", "192.0.2.1", cluster_token="golden", replica_args=("--snapshot-entries", "100")).save(root)
 """
 
@@ -141,7 +141,7 @@ async def _fill(cluster: LocalCluster) -> dict[str, Any]:
         await _served(kv)
         manifest = cluster.root / "pod.yaml"
         manifest.write_text(_POD)
-        qd = [sys.executable, "-c", "from controlplane.cli.main import main; main()", "--endpoints", endpoint]
+        qd = [sys.executable, "-c", "from controlplane.qd.cli.main import main; main()", "--endpoints", endpoint]
         await asyncio.to_thread(subprocess.run, [*qd, "apply", "-f", str(manifest)], check=True)
         for n in range(40):
             await kv.Put(e.PutRequest(key=b"g/%02d" % (n % 20), value=b"value %d" % n))

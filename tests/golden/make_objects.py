@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.client import ApiError, GrpcClient, OperatorClient
-from controlplane.local.cluster import FOLDER, LocalCluster
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 
 INTO = Path(__file__).parent / "objects"
 PORT_BASE = 13_100

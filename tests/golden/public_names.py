@@ -24,8 +24,8 @@ import click
 from chaos import releases
 from chaos.experiment.file import names as experiments
 from controlplane.api.kinds import ServedKinds
-from controlplane.cli.main import cli
 from controlplane.etcd.gateway import ROUTES
+from controlplane.qd.cli.main import cli
 from controlplane.rest import discovery
 from tests.manual import commands, python_names
 from tests.tidy.sources import ROOT

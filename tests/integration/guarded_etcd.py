@@ -12,8 +12,8 @@ from controlplane.base.rand import SystemRand
 from controlplane.external.config import StoreConfig
 from controlplane.external.connection import EtcdConnection
 from controlplane.external.kv import RemoteKV
-from controlplane.local import etcd, etcdctl
 from controlplane.local.processes import ProcessError
+from controlplane.qd.local_cluster import etcd, etcdctl
 from controlplane.transport.tls import TlsFiles
 from tests.e2e.support import wait_until
 from tests.ports import free_port

@@ -1,6 +1,6 @@
 """Three replicas as processes, each on a host of its own. One of them may have a disk of its own.
 
-This module manages the processes and their addresses, and :class:`controlplane.local.hosts.Hosts` the hosts. Clients
+This module manages the processes and their addresses, and :class:`controlplane.qd.local_cluster.faults.hosts.Hosts` the hosts. Clients
 run in the root namespace, which reaches every host, whatever links between the hosts are cut.
 """
 
@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from controlplane.client import ApiError, EtcdClient
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 
 __all__ = ["Fleet", "Replica", "fleet_on_hosts"]
 

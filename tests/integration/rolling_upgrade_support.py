@@ -14,9 +14,9 @@ from pathlib import Path
 
 from controlplane.client import ApiError
 from controlplane.client.members_client import MembersClient
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import NodeSpec, ReplicaSpec, plan
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import NodeSpec, ReplicaSpec, plan
 from tests.integration.etcd_rig import free_port
 from tools.harness.cluster import ClusterUnderTest
 

@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.local.etcdctl import run_on_snapshot
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
+from controlplane.qd.local_cluster.etcdctl import run_on_snapshot
 from controlplane.transport.channel import new_channel
 from tests.conftest import find_program
 from tests.integration.etcd_rig import Ours, ours, real_etcd

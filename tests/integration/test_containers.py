@@ -14,7 +14,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from controlplane.local.containerd import IMAGE, missing
+from controlplane.qd.local_cluster.containerd import IMAGE, missing
 from tests.conftest import not_run
 from tests.e2e.support import Qd, wait_until
 

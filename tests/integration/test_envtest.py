@@ -14,7 +14,7 @@ from tests.integration.envtest_rig import CONFIG_MAPS, PODS, EnvtestUser, admin_
 from tests.waiting import wait_until
 from tools.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 
-QD = (sys.executable, "-c", "from controlplane.cli.main import main; main()", "envtest")
+QD = (sys.executable, "-c", "from controlplane.qd.cli.main import main; main()", "envtest")
 SETS = "/apis/apps/v1/namespaces/team/statefulsets"
 LABELS = {"app": "db"}
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}

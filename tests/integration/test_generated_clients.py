@@ -23,7 +23,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 import quarterdeck
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.cli.commands import qd
+from tests.unit.qd.cli.commands import qd
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "proto"
 RESOURCES = "quarterdeck.v1.Resources"

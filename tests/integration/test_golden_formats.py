@@ -23,12 +23,12 @@ from controlplane.client import OperatorClient
 from controlplane.diagnosis import timeline
 from controlplane.external.config import INSTALLATION_FILE
 from controlplane.external.continuity import Continuity
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import ReplicaSpec
-from controlplane.machine.settings import MachineSettings
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import ReplicaSpec
+from controlplane.qd.machine.settings import MachineSettings
 from controlplane.raft.proposals import decode_batch
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery import lost_quorum, snapshot_file

@@ -9,10 +9,10 @@ import psutil
 import pytest
 
 from controlplane.client import GrpcClient, NotFoundError, WatchType
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tests.e2e.support import PATIENCE_S, WEB, Qd
 
 pytestmark = pytest.mark.needs("etcdctl", "etcd-client")

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from chaos.cluster.machines import Machines
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from node.runtime.procs import MARKER
 
 pytestmark = [pytest.mark.slow, pytest.mark.hosts]

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from controlplane.cli.main import _COMMANDS
+from controlplane.qd.cli.main import _COMMANDS
 from tests.fakes.macos import macos_environment
 from tests.integration.envtest_rig import CONFIG_MAPS, admin_of
 from tests.waiting import wait_until
@@ -21,7 +21,7 @@ from tests.work.http2 import Http2Client
 from tools.bench.envtest import our_programs, started_like_envtest
 
 ROOT = Path(__file__).parents[2]
-QD = (sys.executable, "-c", "from controlplane.cli.main import main; main()")
+QD = (sys.executable, "-c", "from controlplane.qd.cli.main import main; main()")
 NEEDS_LINUX = "needs Linux, but this system is macOS; use a Linux virtual machine or container"
 LINUX_COMMANDS = {"server", "join", "upgrade", "doctor", "uninstall", "images", "local", "chaos", "operator"}
 WIDGETS = "/apis/example.com/v1/namespaces/default/widgets"
@@ -40,7 +40,7 @@ LARGE = {f"large-{number}": str(number) * 900_000 for number in range(8)}
 #: Runs the help of all commands and of their sub-commands in one process, and prints the exit codes and errors.
 ALL_COMMANDS = """
 import json, click, click.testing
-from controlplane.cli.main import cli
+from controlplane.qd.cli.main import cli
 def run(words, command):
     result = click.testing.CliRunner().invoke(cli, [*words, "--help"], prog_name="qd", catch_exceptions=False)
     yield " ".join(words), (result.exit_code, result.stderr)

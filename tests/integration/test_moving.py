@@ -13,7 +13,7 @@ import pytest
 from controlplane.pb.etcd import rpc_pb2
 from tests.integration.etcd_rig import free_port
 from tests.integration.membership_support import PATIENCE_S, Member, answered
-from tests.unit.cli.commands import qd
+from tests.unit.qd.cli.commands import qd
 
 pytestmark = pytest.mark.slow
 

@@ -17,11 +17,11 @@ from chaos.cluster.observe import processes_of_pods
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import version
 from controlplane.base.releases import PREVIOUS, RELEASES, WAY_FORWARD
-from controlplane.cli.bring_up import bring_up, shape_of
 from controlplane.client import GrpcClient
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.qd.cli.bring_up import bring_up, shape_of
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tests.integration.rolling_upgrade_support import Fleet, running
 from tools.harness.waiting import until
 

@@ -30,9 +30,9 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.client.shared import SharedInformers
-from controlplane.local.spec import ReplicaSpec
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
+from controlplane.qd.local_cluster.spec import ReplicaSpec
 from controlplane.transport.channel import new_channel
 from tests.integration.rolling_upgrade_support import _TIMEOUT_S, Fleet, running
 

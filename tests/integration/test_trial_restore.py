@@ -10,7 +10,7 @@ from controlplane.kube.backups import BackupSettings
 from controlplane.local import trial
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
-from tests.unit.cli.rig import Rig
+from tests.unit.qd.cli.rig import Rig
 from tests.unit.recovery.resources_support import file_of
 
 pytestmark = pytest.mark.slow

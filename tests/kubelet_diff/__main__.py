@@ -18,7 +18,7 @@ from chaos import releases
 from chaos.cluster.machine_cluster import check_possible, log_paths
 from chaos.tracebacks import LogWatch, summary
 from controlplane.base.errors import ConfigError
-from controlplane.local import containerd
+from controlplane.qd.local_cluster import containerd
 from tests.kubelet_diff import recorded
 from tests.kubelet_diff.cluster import AGENTS, running_cluster, stage_on, witness_registry
 from tests.kubelet_diff.comparison import play, shrink

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import psutil
 
 from chaos.cluster.machines import PATIENCE_S
-from controlplane.machine.running import MAKE_ROOM
+from controlplane.qd.machine.running import MAKE_ROOM
 from tests.controller_diff.steps import create
 from tests.kubelet_diff.cluster import AGENTS, NODES, install
 from tests.kubelet_diff.histories import START

@@ -8,7 +8,7 @@ from importlib import import_module
 
 import click
 
-from controlplane.cli.main import cli
+from controlplane.qd.cli.main import cli
 from tests.manual.markdown import code, prose, table
 
 #: The programs that users start with ``python -m``, and the modules of their commands.

@@ -11,14 +11,14 @@ from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.flow import control, queues
 from controlplane.api.stored import conversion, shared_watches, versions
 from controlplane.base import byte_limited_cache, http, limits, paced_port, revocations
-from controlplane.cli import manifests
-from controlplane.console import server as console
-from controlplane.console import workload as console_lists
 from controlplane.controllers import bulk_writes, pacing
 from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import column_path, documents, structural
-from controlplane.machine.movable import frames as address_frames
+from controlplane.qd.cli import manifests
+from controlplane.qd.console import server as console
+from controlplane.qd.console import workload as console_lists
+from controlplane.qd.machine.movable import frames as address_frames
 from controlplane.raft import core, spacing
 from controlplane.replica import diagnosis_metrics, manager_process
 from controlplane.rest import aggregator, flow, relay

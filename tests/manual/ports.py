@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from controlplane.local import prometheus
-from controlplane.local.spec import plan
-from controlplane.machine.movable.frames import ETHERTYPE
-from controlplane.machine.settings import MachineSettings
 from controlplane.network.plan import KUBELET_PORT, TUNNEL_PORT
+from controlplane.qd.local_cluster import prometheus
+from controlplane.qd.local_cluster.spec import plan
+from controlplane.qd.machine.movable.frames import ETHERTYPE
+from controlplane.qd.machine.settings import MachineSettings
 from tests.manual.markdown import table
 
 _CLIENT = "Kubernetes API, etcd API and the sessions of agents"

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from controlplane.local.containerd_image import find_busybox
+from controlplane.qd.local_cluster.containerd_image import find_busybox
 from tests.e2e.support import REPOSITORY
 from tools.debian import add_files
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from tests.real_host.disk import ENVIRONMENT
 
 #: Emulation is slow. Whatever takes this long is stuck.

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from chaos.cluster.machines import Machines
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 from tests.real_host.guest import Guest, eventually
 
 GUEST, NODE = "debian", "m2"

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster.machines import machines_on
-from controlplane.local.containerd_image import find_busybox
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.containerd_image import find_busybox
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 from tests.conftest import not_run
 from tests.e2e.images_support import PrivateRegistry
 from tests.real_host import arm64_disk

@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from chaos.cluster.machines import machines_on
-from controlplane.local.containerd_image import IMAGE, find_busybox, write_archive
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.containerd_image import IMAGE, find_busybox, write_archive
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 from tests.conftest import not_run
 from tests.e2e.images_support import PrivateRegistry
 from tests.real_host import disk

@@ -15,10 +15,10 @@ from itertools import permutations
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
-from controlplane.machine.movable.election import AddressAction, AddressElection, Message, MessageKind
-from controlplane.machine.movable.keeper import Standing, fitness_of
 from controlplane.network.pulse import ROUND_S, Pulse
 from controlplane.network.serving import ServingReport
+from controlplane.qd.machine.movable.election import AddressAction, AddressElection, Message, MessageKind
+from controlplane.qd.machine.movable.keeper import Standing, fitness_of
 
 CLIENT = -1
 GOAL_S = 3.0

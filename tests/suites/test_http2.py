@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests import go_programs
 from tests.e2e.support import Qd
 

@@ -11,7 +11,7 @@ import click
 import pytest
 
 from chaos.experiment.file import names as experiments
-from controlplane.cli.main import cli
+from controlplane.qd.cli.main import cli
 from tests.manual import commands
 from tests.manual.pages import CODE, PAGES, name_of
 

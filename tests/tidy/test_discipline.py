@@ -24,9 +24,9 @@ ALLOWED = (
     "controlplane/base/clock.py",
     "controlplane/base/failpoints.py",  # simulates a slow disk for real processes
     "controlplane/base/rand.py",
-    "controlplane/cli/",
+    "controlplane/qd/cli/",
     "controlplane/local/",
-    "controlplane/machine/unit.py",
+    "controlplane/qd/machine/unit.py",
     "controlplane/recovery/gateway/repository.py",  # threads of a separate process, which cannot await a Clock
     "node/backup/copy_helper.py",  # a separate process, which compares the times that the kernel gives files
     "node/backup/thaw_helper.py",  # a separate process, which must work without the agent

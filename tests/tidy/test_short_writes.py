@@ -13,7 +13,7 @@ HARMLESS = {
     "chaos/run/watchdog.py": "one byte",
     "chaos/workload/stateful_pod.py": "an append must be one call, because other pods append too",
     "controlplane/base/key_loading.py": "OpenSSL refuses a pair whose key is cut off",
-    "controlplane/doctor/system.py": "the content is never read",
+    "controlplane/qd/doctor/system.py": "the content is never read",
     "node/disk_check.py": "the content does not matter",
     "node/runtime/helper/main.py": "a process ID or a last message, to a pipe or as one packet",
     "node/runtime/keeper.py": "a number to a pipe, and 32 bytes that overwrite an allocated block",

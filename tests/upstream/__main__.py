@@ -22,9 +22,9 @@ from chaos.report import line
 from chaos.tracebacks import LogWatch, summary
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.local import containerd
-from controlplane.local.kubeconfig import kubeconfig_of, save
-from controlplane.machine.api_address import uncertified
+from controlplane.qd.local_cluster import containerd
+from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save
+from controlplane.qd.machine.api_address import uncertified
 from tests.conformance.page import PAGE, page
 from tests.upstream.command import ROOT, new_reports, run_command, say
 from tests.upstream.faults import FAULTS, GRACE, FaultRecord, under_faults

@@ -25,7 +25,7 @@ from chaos.judge.verdict import judge_history
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import Trial
 from chaos.workload.load import Load, Rates
-from controlplane.machine.running import REPLICA, processes_of
+from controlplane.qd.machine.running import REPLICA, processes_of
 from tests.upstream.machines import NODES
 
 __all__ = ["FAULTS", "GRACE", "FaultRecord", "under_faults"]

@@ -20,7 +20,7 @@ from chaos.cluster.kubelet_machine import remove_cgroup
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.machines import Machines
 from controlplane.base.errors import ConfigError
-from controlplane.local.hosts import OUTSIDE
+from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 from tests.upstream.images import PAUSE, REGISTRY, serving
 from tests.upstream.kubelets import KUBELET, join_kubelet
 from tools.debian import add_files

@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.local.hosts import missing
+from controlplane.qd.local_cluster.faults.hosts import missing
 from tests.year.acts import ACTS, SHORT, prepare
 from tests.year.site import OperationError, Site
 from tests.year.writer import Writer

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Self
 
-from controlplane.local.hosts import Hosts
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["QUOTA_BYTES", "Machine", "OperationError", "Site"]

@@ -23,7 +23,7 @@ from chaos.run.machines import temporary_machines
 from chaos.run.steady_state import SteadyState
 from chaos.workload import fetch
 from chaos.workload.paths import find_paths
-from controlplane.local.hosts import missing
+from controlplane.qd.local_cluster.faults.hosts import missing
 from tools.bench.context import BenchContext
 
 __all__ = ["address", "find_keepalived", "keepalived_config"]

@@ -20,8 +20,8 @@ from typing import Final
 import uvloop
 
 from chaos.flood.simulated_agent import CAPACITY, credentials_of_node
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.environment import environment
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tools.bench.agent_traffic import BusyAgent
 from tools.bench.peers import BenchCluster
 

@@ -25,8 +25,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from controlplane.base import identity
 from controlplane.base.errors import ConfigError
-from controlplane.local import etcd
-from controlplane.local.kubeconfig import kubeconfig_of, save
+from controlplane.qd.local_cluster import etcd
+from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save
 from controlplane.transport.tls import TlsFiles, client_context
 from tools.bench.peers import BenchCluster
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from controlplane.local import etcdctl
+from controlplane.qd.local_cluster import etcdctl
 from tools.bench import checkperf, large, load
 from tools.bench.address import address
 from tools.bench.api import api

@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from tools.bench.context import BenchContext
 
 __all__ = ["database_pause", "scratch_file_system"]

@@ -22,8 +22,8 @@ import psutil
 
 from controlplane.envtest.scripts import write_scripts
 from controlplane.envtest.standalone import Preparation
-from controlplane.local import etcd
 from controlplane.local.ports import free_port
+from controlplane.qd.local_cluster import etcd
 from tools.bench.context import BenchContext
 from tools.bench.peers import OURS, PEER
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from controlplane.local.hosts import Hosts, missing
+from controlplane.qd.local_cluster.faults.hosts import Hosts, missing
 from tools.bench.context import BenchContext
 from tools.bench.gap import longest_gap
 from tools.bench.peers import OURS, PEER, BenchCluster, started

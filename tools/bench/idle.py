@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.local import containerd, native
+from controlplane.local import native
 from controlplane.local.environment import compiled
-from controlplane.local.hosts import missing
+from controlplane.qd.local_cluster import containerd
+from controlplane.qd.local_cluster.faults.hosts import missing
 from tools.bench import kwok
 from tools.bench.agents import PROCESS
 from tools.bench.context import BenchContext

@@ -21,11 +21,11 @@ import psutil
 from chaos.cluster.kubelet_machine import KubeletMachine, remove_cgroup
 from chaos.cluster.machines import PATIENCE_S, Machines, machines_on
 from controlplane.base import identity
-from controlplane.local import etcd
-from controlplane.local.containerd_image import IMAGE, find_busybox, write_archive
-from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.local.pki import Pki
-from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.qd.local_cluster import etcd
+from controlplane.qd.local_cluster.containerd_image import IMAGE, find_busybox, write_archive
+from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save
+from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.transport.tls import client_context
 from node.runtime.control_groups import ControlGroups, own_groups
 from tools.bench.apiserver import ACCOUNTS_KEY, server_flags, write_accounts_key

@@ -24,8 +24,8 @@ import uvloop
 
 from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.environment import environment
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tools.bench.agents import PROCESS
 from tools.bench.apiserver import ApiFront
 from tools.bench.kwok import LEASE_S, LEASES, node_manifest

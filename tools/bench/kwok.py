@@ -12,7 +12,7 @@ from typing import Any, Final
 from chaos.flood.kube import KubeClient
 from chaos.flood.simulated_agent import CAPACITY
 from controlplane.base.errors import ConfigError
-from controlplane.local import etcd
+from controlplane.qd.local_cluster import etcd
 from tools.bench.apiserver import ApiFront
 
 __all__ = [

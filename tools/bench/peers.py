@@ -22,12 +22,13 @@ import psutil
 from chaos.cluster.cluster import run_in_thread
 from controlplane.base.errors import ConfigError
 from controlplane.client import OperatorClient
-from controlplane.local import etcd, hints, ports
-from controlplane.local.cluster import FOLDER, LocalCluster
-from controlplane.local.etcdctl import run_on_snapshot
-from controlplane.local.hosts import Hosts
-from controlplane.local.restore import restore_replicas
-from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
+from controlplane.local import ports
+from controlplane.qd.local_cluster import etcd, hints
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.etcdctl import run_on_snapshot
+from controlplane.qd.local_cluster.faults.hosts import Hosts
+from controlplane.qd.local_cluster.restore import restore_replicas
+from controlplane.qd.local_cluster.spec import ARCHIVE, ClusterSpec, plan
 from tools.bench.looplag import LoopLag
 from tools.bench.release import Release
 from tools.harness.cluster import ClusterUnderTest

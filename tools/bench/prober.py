@@ -27,7 +27,7 @@ import uvloop
 
 from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tools.bench.observer import is_ready
 
 __all__ = ["CHANGES_PER_S", "NAMESPACE", "WRITES", "ProbeTiming", "ProberProcess", "TimedKind", "probing"]

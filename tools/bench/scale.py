@@ -39,7 +39,7 @@ from chaos.flood.kube import ListExpiredError
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.environment import compiled
 from controlplane.local.processes import ProcessError
-from controlplane.local.spec import ARCHIVE, STORES
+from controlplane.qd.local_cluster.spec import ARCHIVE, STORES
 from tools.bench import agents, kubelets, kwok
 from tools.bench.apiserver import ApiFront, find_program, of_replicas, working
 from tools.bench.context import BenchContext

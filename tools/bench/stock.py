@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base import identity
-from controlplane.local import etcd
+from controlplane.qd.local_cluster import etcd
 from controlplane.transport.tls import client_context
 from tools.bench.apiserver import (
     ACCOUNTS_KEY,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from controlplane.local.cluster import LocalCluster
+from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["ClusterUsage", "UsageRecord", "disk_bytes", "usage_of"]
 

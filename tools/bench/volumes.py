@@ -20,7 +20,7 @@ from typing import Final
 
 import psutil
 
-from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from tools.bench.context import BenchContext
 
 __all__ = ["volumes"]

@@ -24,7 +24,7 @@ from rich.console import Console
 from chaos.tracebacks import LogReader, summary, unexpected_errors
 from controlplane.base.cancellation import shielded
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.local.etcd import snapshot_program
+from controlplane.qd.local_cluster.etcd import snapshot_program
 from tools.bench.peers import OURS, PEER
 from tools.drill.beside import BOTH, beside_etcd, drill_of
 from tools.drill.data_drills import DATA_DRILLS, DataDrills, missing_programs

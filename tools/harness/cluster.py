@@ -21,9 +21,9 @@ from chaos.flood.h2client import CallFailedError, connect
 from controlplane.base.clock import run_until_first
 from controlplane.client import EtcdClient
 from controlplane.client.operator_client import leader_of
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tools.harness.waiting import HarnessError, until
 
 __all__ = ["OWN", "PUT", "STATUS", "ClusterUnderTest", "CommandResult", "tls_for_grpc"]
@@ -195,7 +195,7 @@ class ClusterUnderTest:
         """Run a ``qd`` command on this cluster, and wait for its end."""
         began_s = time.monotonic()
         child = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", "from controlplane.cli.main import main; main()", *argv,
+            sys.executable, "-c", "from controlplane.qd.cli.main import main; main()", *argv,
             env={**os.environ, "QD_FOLDER": str(self.root), "QD_ENDPOINTS": "", "KUBECONFIG": "", "COLUMNS": "200"},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip

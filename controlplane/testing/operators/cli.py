@@ -18,9 +18,9 @@ from rich.text import Text
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
-from controlplane.cli.examples import ExampleFile
-from controlplane.cli.options import (
+from controlplane.qd.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
+from controlplane.qd.cli.examples import ExampleFile
+from controlplane.qd.cli.options import (
     Seconds,
     output_option,
     print_report,

@@ -19,11 +19,11 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message_factory import GetMessageClass
 from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]
 
-from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s import meta_v1_pb2, openapi_v2_pb2
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, Secret
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
+from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.support import PATIENCE_S, wait_until
 
 _WEB = {"namespace": "default", "name": "web"}

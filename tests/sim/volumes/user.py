@@ -8,8 +8,6 @@ import io
 from unittest.mock import patch
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup import accept, choice, claims, move, orders, volume_undo
-from controlplane.cli.common import CommandError
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import (
     are_volumes_settled,
@@ -20,6 +18,8 @@ from controlplane.client.backup_objects import (
 )
 from controlplane.kube.backups import BackupRequests
 from controlplane.kube.volume_history import VolumeCatalog
+from controlplane.qd.cli.backup import accept, choice, claims, move, orders, volume_undo
+from controlplane.qd.cli.common import CommandError
 from tests.sim.volumes.checks import WEEK_MS
 from tests.sim.volumes.faults import drained, new_manager
 

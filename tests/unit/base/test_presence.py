@@ -9,10 +9,10 @@ import pytest
 from controlplane.base.duplicates import check_not_duplicate
 from controlplane.base.lineage import agent_trace
 from controlplane.base.presence import exists, glob, is_dir, is_file
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.pki import Pki
-from controlplane.machine.removed import is_removed
-from controlplane.machine.settings import has_authority_key
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.machine.removed import is_removed
+from controlplane.qd.machine.settings import has_authority_key
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from chaos.history import Header, History, Recorder
 from controlplane.base.clock import ManualClock
-from controlplane.cli.main import cli
+from controlplane.qd.cli.main import cli
 
 
 def qd(folder: Path, *argv: str) -> Result:

@@ -21,8 +21,8 @@ from chaos.run.actions import catalogue
 from chaos.workload.paths import ClientPath, request
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
-from controlplane.cli.main import cli
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.cli.main import cli
 
 KNOWN = catalogue()
 MACHINES = ("m1", "m2", "m3")

@@ -16,7 +16,7 @@ from chaos.judge.plain_history import parse
 from chaos.verify import judge_plain
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
-from controlplane.cli.main import cli
+from controlplane.qd.cli.main import cli
 from tests.unit.chaos.cli_support import write
 from tests.unit.chaos.judge.verdict_support import played
 

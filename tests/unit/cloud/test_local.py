@@ -15,9 +15,9 @@ from controlplane.cloud import local
 from controlplane.cloud.__main__ import main
 from controlplane.cloud.local import LocalProvider
 from controlplane.cloud.provider import CloudError, NodeGroup, load_provider
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tests.unit.controllers.objects import node
 
 

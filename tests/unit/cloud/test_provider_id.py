@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from controlplane.api.nodes.node_registration import _describe
 from controlplane.base.errors import ConfigError
-from controlplane.cli import join
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.qd.cli import join
 from node.config import AgentConfig
 from node.link.node_object import node_object
 

@@ -16,8 +16,8 @@ from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.readings import of_link
 from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.diagnosis.workload import of_nodes
-from controlplane.local.facts import facts_of
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.qd.local_cluster.facts import facts_of
 from tests.unit.diagnosis.answers import NAMES, down, up
 from tests.unit.diagnosis.symptoms import CAUSE_OF
 

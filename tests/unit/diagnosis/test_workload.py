@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from controlplane.diagnosis.workload import CrashOnsets, of_nodes, of_pods
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.console.rig import crashing, pod
 from tests.unit.controllers.objects import node
+from tests.unit.qd.console.rig import crashing, pod
 
 START_S = 1_700_000_000
 

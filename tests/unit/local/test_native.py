@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from controlplane.local import native
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.environment import environment
 from controlplane.local.procfs import stat_of
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tests.unit.local.support import script
 from tests.waiting import wait_until
 

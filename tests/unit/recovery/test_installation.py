@@ -31,7 +31,7 @@ from controlplane.store.store import Store
 from controlplane.store.wire import value_of
 from tests.fakes.raft import FakeRaft
 from tests.unit.api.stored.encryption_at_rest_support import IDENTITY, KEY, OTHER, encryption, provider, rule
-from tests.unit.cli.rig import Rig
+from tests.unit.qd.cli.rig import Rig
 
 A = BackupSettings(place="/a", place_id="a", key="first-secret", keep_last=1, keep_daily=9, every_s=30)
 B = BackupSettings(place="/b", place_id="b", key="second-secret", keep_last=20, keep_daily=2)

@@ -10,14 +10,14 @@ from unittest.mock import Mock
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup.enable import _take_place
-from controlplane.cli.server_restore import restore_cluster
-from controlplane.cli.snapshot.source import Source
-from controlplane.holes.decision import OldAccess
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.pki import Pki
-from controlplane.machine.backups import ClusterKeys, save_keys, save_keys_in
-from controlplane.machine.settings import MachineSettings
+from controlplane.qd.cli.backup.enable import _take_place
+from controlplane.qd.cli.server_restore import restore_cluster
+from controlplane.qd.cli.snapshot.source import Source
+from controlplane.qd.machine.backups import ClusterKeys, save_keys, save_keys_in
+from controlplane.qd.machine.settings import MachineSettings
+from controlplane.qd.old_access.decision import OldAccess
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from controlplane.recovery.lineage import backup_periods, lineage_of, other_writer
 from controlplane.recovery.names import ClusterName
@@ -63,8 +63,8 @@ class SharedPlace:
 
 @pytest.fixture
 def place(tmp_path, monkeypatch):
-    monkeypatch.setattr("controlplane.machine.founding.check_ports", lambda _machine, **_: None)
-    monkeypatch.setattr("controlplane.machine.requirements._why_no_nftables", lambda: "not in this test")
+    monkeypatch.setattr("controlplane.qd.machine.founding.check_ports", lambda _machine, **_: None)
+    monkeypatch.setattr("controlplane.qd.machine.requirements._why_no_nftables", lambda: "not in this test")
     return SharedPlace(tmp_path)
 
 

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 from controlplane.base import failpoints
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
-from controlplane.cli.recover import recover as command
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
+from controlplane.qd.cli.recover import recover as command
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import LogOwner
 from controlplane.raft.membership import Founding, Membership, membership_of, read_founding

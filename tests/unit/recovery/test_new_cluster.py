@@ -11,12 +11,12 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StatusError, StorageError
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
-from controlplane.local.restore import restore_replicas
-from controlplane.local.spec import plan
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.restore import restore_replicas
+from controlplane.qd.local_cluster.spec import plan
 from controlplane.raft.config import MemberConfig, make_members
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import LogOwner

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from controlplane.cli.snapshot.export import export
-from controlplane.cli.snapshot.import_ import _read
 from controlplane.pb.etcd.kv_pb2 import KeyValue
+from controlplane.qd.cli.snapshot.export import export
+from controlplane.qd.cli.snapshot.import_ import _read
 from controlplane.recovery.resources import Contents, contents_of, differences
 from tests.unit.recovery.other_kinds_support import SECRET, other
 from tests.unit.recovery.resources_support import config, file_of, stored, team

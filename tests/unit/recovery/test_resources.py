@@ -8,12 +8,12 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from controlplane.api.stored.encryption_at_rest import Encryption
-from controlplane.cli.diff import diff
-from controlplane.cli.snapshot.export import export
-from controlplane.cli.snapshot.import_ import _read
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
+from controlplane.qd.cli.diff import diff
+from controlplane.qd.cli.snapshot.export import export
+from controlplane.qd.cli.snapshot.import_ import _read
 from controlplane.recovery.resources import (
     LAST_APPLIED,
     Contents,

@@ -20,9 +20,9 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.replica.diagnosis import ReplicaDiagnosis
 from tests.unit.api.support import Cluster
-from tests.unit.console.rig import crashing
 from tests.unit.controllers.objects import node
 from tests.unit.node.virtual import VirtualClock
+from tests.unit.qd.console.rig import crashing
 
 
 async def test_published_findings_and_the_leaders_findings_about_objects_reach_the_metric() -> None:

@@ -76,7 +76,7 @@ def test_the_manager_of_a_replica_loads_no_large_library_that_it_does_not_use() 
 
 @pytest.mark.slow
 def test_qd_get_loads_neither_raft_nor_the_api_server() -> None:
-    loaded = _imported_by("import controlplane.cli.get, controlplane.cli.global_check")
+    loaded = _imported_by("import controlplane.qd.cli.get, controlplane.qd.cli.global_check")
     assert not loaded.intersection(("controlplane.raft", "controlplane.api"))
 
 

@@ -17,9 +17,9 @@ from controlplane.base import sharing
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import ADMINS, Identity, node, user
 from controlplane.base.sharing import OWNER_ONLY_LABEL
-from controlplane.cli import prometheus
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
+from controlplane.qd.cli import prometheus
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import StatusInterceptor
 from tests.unit.api.access.access_support import ALICE, Gate, RefusedError, binding

@@ -10,8 +10,8 @@ import pytest
 from chaos.app.cli import check_command
 from chaos.app.gateway import qd_environment
 from controlplane.base.errors import ConfigError
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 
 
 @pytest.mark.parametrize("given", ["./my check.sh", "my check.sh", "'./my check.sh'"])

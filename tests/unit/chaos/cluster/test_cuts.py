@@ -14,9 +14,9 @@ from chaos.cluster.cuts import LinkCuts
 from chaos.cluster.undo import UndoList, only_one
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import RELAY, plan
-from controlplane.local.unhealed import broken
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.faults.unhealed import broken
+from controlplane.qd.local_cluster.spec import RELAY, plan
 from tests.unit.local.support import ENVIRONMENT, SLEEPER
 
 

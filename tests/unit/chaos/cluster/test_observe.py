@@ -9,11 +9,11 @@ import pytest
 
 from chaos.cluster.observe import ObservedPod, PodChanges, compare, containers_of_pods, processes_of_pods, view
 from controlplane.client.operator_client import leader_of, likely_leader_of
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.containerd import Containerd
-from controlplane.local.spec import plan
 from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Pod, PodCondition
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.containerd import Containerd
+from controlplane.qd.local_cluster.spec import plan
 
 A = ObservedPod("uid-a", "web-a", "node-1", 0, ready=True, deleting=False)
 B = ObservedPod("uid-b", "web-b", "node-2", 3, ready=True, deleting=False)

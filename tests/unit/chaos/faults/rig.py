@@ -16,8 +16,8 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import UnavailableError
 from controlplane.client.fenced import MANAGER_KEY
-from controlplane.local.spec import ClusterSpec, plan
 from controlplane.pb.etcd import kv_pb2
+from controlplane.qd.local_cluster.spec import ClusterSpec, plan
 
 PODS = tuple(ObservedPod(f"u{n}", f"web-{n}", f"node-{1 + n % 3}", 0, True, False) for n in range(6))
 

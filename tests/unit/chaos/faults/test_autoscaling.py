@@ -20,10 +20,10 @@ from controlplane.cloud.local import LocalProvider
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.kube.volumes import SELECTED_NODE
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, OwnerReference
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tests.fakes.api import FakeApi
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.chaos.faults.rig import cluster

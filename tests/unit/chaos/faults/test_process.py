@@ -17,7 +17,7 @@ from chaos.faults import REGISTRY, fault_named
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.local.procfs import boot_id, stat_of
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.spec import plan
 from tests.unit.chaos.faults.rig import PODS, cluster
 
 RAND = SeededRand(1)

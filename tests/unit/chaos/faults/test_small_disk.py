@@ -10,8 +10,8 @@ import pytest
 
 from chaos.faults import small_disk
 from chaos.faults.small_disk import SmallDisk
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 
 pytestmark = [
     pytest.mark.slow,

@@ -33,7 +33,7 @@ def test_the_measure_is_that_of_the_standard() -> None:
 
 
 def colors_of(scheme: str) -> dict[str, str]:
-    light, _, dark = files("controlplane.console").joinpath("page", "look.css").read_text().partition("scheme: dark")
+    light, _, dark = files("controlplane.qd.console").joinpath("page", "look.css").read_text().partition("scheme: dark")
     colors = dict(re.findall(r"--(\w+): (#\w+)", light))
     return colors | (dict(re.findall(r"--(\w+): (#\w+)", dark)) if scheme == "dark" else {})
 

@@ -16,8 +16,8 @@ from chaos.run.actions import catalogue
 from chaos.run.runner import RunResult
 from chaos.run.soak import MemoryUse, cut_logs, describe_memory, keep_newest, memory, soak, stretch_s, why
 from chaos.workload.load import Rates
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.chaos.faults.rig import FakeCluster
 from tests.unit.chaos.judge.verdict_support import tried

@@ -18,8 +18,8 @@ from chaos.workload.load import Load, Rates
 from chaos.workload.stateful import StampFile
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.spec import plan
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 
 PROGRAM = Path(stateful_pod.__file__).read_text()
 

@@ -30,10 +30,10 @@ from controlplane.controllers.access.certificate_signer import (
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import UserInfo
-from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.qd.machine.kubeadm import KubeletTokens, kubeadm_command
 from tests.unit.api.support import Cluster, service
 from tests.unit.controllers.real_api_support import Replica
 from tests.unit.rest.certificate_kinds_support import KEY

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.local.hosts import Hosts
 from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NodePolicies, PolicyGate
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from node.proxy import nft_rules
 from node.proxy.table import Frontend, ServicePort
 from tests.unit.node.policy.support import app, isolated_by, policy, publish, rules_of, running

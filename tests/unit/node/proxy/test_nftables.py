@@ -21,9 +21,9 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
-from controlplane.local.hosts import Hosts
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.qd.local_cluster.faults.hosts import Hosts
 from node.agent import Agent
 from node.config import AgentConfig
 from node.proxy import nft_rules

@@ -9,8 +9,8 @@ from typing import Any
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.local.containerd_image import find_busybox
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, SecurityContext
+from controlplane.qd.local_cluster.containerd_image import find_busybox
 from node.images.store import ImageStore
 from node.layout import Layout
 from node.runtime.base import ContainerConfig, ContainerInfo, SandboxConfig

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from controlplane.base.directories import unmount_below
-from controlplane.local.containerd_image import find_busybox
 from controlplane.pb.k8s.core_v1_pb2 import Capabilities, Container, ImageVolumeSource, Pod, SecurityContext
+from controlplane.qd.local_cluster.containerd_image import find_busybox
 from node.kubelet.pod_status import ContainerView, PodState, build_status
 from node.runtime.base import (
     ContainerConfig,

@@ -14,8 +14,8 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.directories import mounted_devices, remove_tree, unmount_below
-from controlplane.machine.uninstall import delete_data
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.machine.uninstall import delete_data
 from node.kubelet.container_config import ContainerConfigs
 from node.layout import Layout
 from node.runtime.base import Mount

@@ -12,10 +12,10 @@ from click.testing import CliRunner, Result
 
 from controlplane.api.codec import to_dict
 from controlplane.api.kinds import BUILT_IN
-from controlplane.cli.main import cli
 from controlplane.client import GrpcClient
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.qd.cli.main import cli
 from controlplane.recovery.objects.plan import find_live
 from controlplane.recovery.resources import ObjectId, object_of
 from controlplane.testing.cluster import Cluster

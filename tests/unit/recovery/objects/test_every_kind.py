@@ -16,7 +16,7 @@ from controlplane.recovery.objects.writer import PlanWriter
 from controlplane.recovery.resources import contents_of, object_of
 from tests.api_diff import data
 from tests.api_diff.sampling import all_samples, written
-from tests.unit.cli.rig import Rig
+from tests.unit.qd.cli.rig import Rig
 
 NAMESPACE = "api-diff"
 KINDS = sorted({kind.kind for kind in BUILT_IN if kind.namespaced})

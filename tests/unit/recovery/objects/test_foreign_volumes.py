@@ -1,9 +1,9 @@
 """A claim that names the volume of another namespace gets neither that volume nor its backup from a restore."""
 
-from controlplane.cli.backup.choice import BackupChoice
-from controlplane.cli.backup.namespaces import choose_backups
 from controlplane.kube.backups import VolumeBackup
 from controlplane.kube.volumes import LOCAL_PROVISIONER
+from controlplane.qd.cli.backup.choice import BackupChoice
+from controlplane.qd.cli.backup.namespaces import choose_backups
 from controlplane.recovery.objects.undo import UndoRecord
 from controlplane.recovery.resources import contents_of
 from controlplane.recovery.snapshot_file import contents

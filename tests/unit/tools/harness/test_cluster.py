@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
-from controlplane.local.spec import plan
 from controlplane.pb.etcd import rpc_pb2
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.spec import plan
 from tools.harness.cluster import ClusterUnderTest
 from tools.harness.waiting import HarnessError
 

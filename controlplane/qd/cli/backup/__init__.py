@@ -1,0 +1,38 @@
+"""``qd backup`` sets up backups of the whole cluster with its volumes, shows them, and restores parts of them.
+
+The commands only write settings, requests and orders (``kube.backups``), and follow the reports. Replicas and agents do
+the work. ``common`` has what the commands share, and ``orders`` gives and follows restore orders.
+
+Start with ``enable``. ``show`` has ``list`` and ``status``, and ``move`` restores the volumes of a lost machine
+elsewhere. ``restore`` uses ``namespaces`` to read the objects of a namespace from a backup, ``choice`` to choose the
+backups of its claims, and ``claims`` for their files. ``undoable`` records what it replaces, for ``undo`` and
+``volume_undo``. ``accept`` ends the report of a loss, and ``adopt`` takes over the backups of another cluster.
+"""
+
+from __future__ import annotations
+
+import click
+
+from controlplane.qd.cli.lazy import LazyGroup
+
+__all__ = ["backup"]
+
+_HERE = "controlplane.qd.cli.backup"
+_VERBS = {
+    "accept": (f"{_HERE}.accept", "accept", "Accept the losses of a fail-over or a restore"),
+    "adopt": (f"{_HERE}.adopt", "adopt", "Take over the volume backups of a cluster that is gone"),
+    "enable": (f"{_HERE}.enable", "enable", "Back up objects and volumes to a directory or a bucket"),
+    "disable": (f"{_HERE}.enable", "disable", "Make no more backups"),
+    "now": (f"{_HERE}.requests", "now", "Back up all volumes and objects now"),
+    "trial": (f"{_HERE}.requests", "trial", "Prove now that the newest backup can be restored"),
+    "list": (f"{_HERE}.show", "list_", "List the backups"),
+    "status": (f"{_HERE}.show", "status", "Show recovery points, trials and problems"),
+    "restore": (f"{_HERE}.restore", "restore", "Restore a namespace or a claim, also under another name"),
+    "undo": (f"{_HERE}.undo", "undo", "Undo a restore or a fail-over"),
+    "move": (f"{_HERE}.move", "move", "Restore the volumes of a lost machine on other machines"),
+}
+
+
+@click.group(cls=LazyGroup, table=_VERBS)
+def backup() -> None:
+    """Back up the cluster with its volumes. After the loss of all machines, use `qd server --restore LOCATION`."""

@@ -1,0 +1,129 @@
+"""Revokes users and machines, for ``qd certs revoke`` and for the commands that remove a machine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+from difflib import get_close_matches
+from typing import Final
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.client.backup_objects import list_objects
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.objects import is_before_0_7
+from controlplane.local.pki import ADMIN, Pki
+from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.qd.cli.common import CliSettings, err, fail
+from controlplane.qd.machine.admin import ClusterAdmin
+from controlplane.qd.machine.cluster import JoinedReplica, has_majority_without, old_replicas, replica_statuses
+from controlplane.qd.machine.newcomer import ask_member, identify
+from controlplane.qd.machine.own_certificates import if_answered
+from controlplane.qd.machine.removal import revoke_absent, revoke_machines
+from controlplane.qd.machine.revoking import SPREAD_S, list_bindings, names_of_machine, revoke_names
+from controlplane.qd.machine.settings import entrance_beside, has_authority_key
+from controlplane.transport.tls import Reloader
+
+__all__ = [
+    "common_names",
+    "machine_credentials",
+    "old_replicas",
+    "replica_statuses",
+    "revoke_deleted_nodes",
+    "revoke_in_cluster",
+    "revoke_removed",
+]
+
+
+#: A name that resembles a known one this much is probably a typing error.
+_SIMILARITY: Final = 0.65
+
+
+def common_names(name: str, is_machine: bool | None) -> list[str]:
+    """Return the common names of a machine or of a user. None: of both."""
+    return {True: names_of_machine(name), False: [name], None: [name, *names_of_machine(name)]}[is_machine]
+
+
+async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_machine: bool | None) -> None:
+    """Revoke a name in the store, and wait until all ports refuse it. Raises ApiError and ConfigError."""
+    tls, clock = Reloader(pki.admin), SystemClock()
+    statuses = await replica_statuses(endpoints, tls)
+    async with ClusterAdmin(endpoints, tls, err.print) as admin:
+        store, api = admin.store, admin.api
+        nodes = {one.metadata.name: one.status.nodeInfo.kubeletVersion for one in await list_objects(api, Node)}
+        if name == ADMIN.name and (old_replicas(statuses) or not has_authority_key(pki.folder.parent)):
+            raise ConfigError("the machines could not replace that certificate: upgrade all, and put ca.key back here")
+        has_replica = is_machine is not False and any(one.name == name for one in statuses)
+        if has_replica:
+            _check_majority(name, statuses)
+        if is_machine is None and (has_replica or name in nodes):
+            is_machine = True
+        known = await _known_names(admin, tls, statuses) | nodes.keys() if is_machine is None else {name}
+        (await revoke_names(store, tls, common_names(name, is_machine), clock.wall_ms())).add_to(pki.revoked_names)
+        await admin.report(f"revoked all certificates of {name}")
+    await clock.sleep(SPREAD_S)
+    if name not in known:
+        doubt = f"no certificate, role binding or machine named {name} is known, so this may have ended nobody's access"
+        if similar := get_close_matches(name, known, 1, _SIMILARITY):
+            fail(f"{doubt}. Did you mean {similar[0]}? The name {name} is revoked anyway; --user skips this check")
+        err.print(f"warning: {doubt}. Check the spelling")
+    kind = {True: "machine", False: "user", None: "any user or machine named"}[is_machine]
+    err.print(f"revoked all certificates of {kind} {name}", markup=False)
+    if absent := [one.name for one, status in statuses.items() if status is None and one.name != name]:
+        err.print(f"these replicas do not answer, and learn of it when they return: {', '.join(absent)}")
+    if is_machine:
+        err.print("it could join again if it has a valid token: see `qd token list`")
+    if has_replica:
+        err.print(f"a control-plane replica has the CA's key, so also run: qd member remove {name}; qd certs rotate")
+    versions = nodes | {one.name: status.version for one, status in statuses.items() if status is not None}
+    if old := sorted(one for one, version in versions.items() if is_before_0_7(version) and one != name):
+        err.print(f"warning: these machines accept the certificates until you upgrade them: {', '.join(old)}")
+
+
+async def _known_names(admin: ClusterAdmin, tls: Reloader, members: Collection[JoinedReplica]) -> set[str]:
+    """Return the members, the users that they have certified or revoked, and the subjects of role bindings."""
+    questions = (ask_member(entrance_beside(one.client), one.name, tls, "/v1/rotate", {}) for one in members)
+    answers = filter(None, await asyncio.gather(*map(if_answered, questions)))
+    known = {one.name for one in members} | {user for answer in answers for user in answer.get("users", ())}
+    known |= {name.rpartition(":")[2] for name in tls.revocations.of_certificates}
+    return known | {
+        one.get("name", "")
+        for binding in await list_bindings(admin.api)
+        for one in fields_of(binding).get("subjects") or ()
+    }
+
+
+def _check_majority(name: str, statuses: dict[JoinedReplica, StatusResponse | None]) -> None:
+    """A revocation cannot be undone, so it must leave a majority."""
+    if not has_majority_without(name, statuses):
+        raise ConfigError(
+            f"the other replicas have no majority without {name}, so nothing was revoked. `qd member remove {name}` "
+            "removes and revokes it"
+        )
+
+
+async def machine_credentials(settings: CliSettings) -> Reloader | None:
+    """Return the caller's certificate if the cluster has join servers. Other clusters use the certificate of a removed
+    replica or node again."""
+    endpoints = settings.resolve_endpoints()
+    if settings.local_at(endpoints) is not None or (tls := settings.credentials()) is None:
+        return None
+    if (tls.files.ca.parent.parent / "machine.json").exists():
+        return tls
+    authorities = tls.authorities.decode()
+    questions = (identify(entrance_beside(one), authorities, check_address=False) for one in endpoints)
+    return tls if any(await asyncio.gather(*map(if_answered, questions))) else None
+
+
+async def revoke_removed(endpoints: Sequence[str], tls: Reloader, machines: Collection[str]) -> None:
+    """Call ``removal.revoke_machines``."""
+    async with ClusterAdmin(endpoints, tls, err.print) as admin:
+        await revoke_machines(admin, machines)
+
+
+async def revoke_deleted_nodes(settings: CliSettings, nodes: Sequence[str]) -> None:
+    """Call ``removal.revoke_absent`` if the cluster has join servers."""
+    if await machine_credentials(settings) is not None:
+        async with settings.admin() as admin:
+            await revoke_absent(admin, nodes)

@@ -1,0 +1,138 @@
+"""Provides the snapshot for a command: from a file, encrypted or not, from a snapshot of etcd, or from backups at a
+given time or revision."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from controlplane.base.errors import ConfigError
+from controlplane.qd.cli.common import err
+
+_PLAIN = b"QDSNAP\r\n"
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """The snapshot that the command line specifies. ``url`` is a snapshot file, or a repository of backups (folder or
+    URL)."""
+
+    url: str
+    to_revision: int | None = None
+    to_time: str | None = None
+    key_file: Path | None = None
+    cluster: str | None = None
+
+    def words(self) -> str:
+        """Return the options in the form of a command line. Messages use this text, because the snapshot itself may be
+        in a temporary file."""
+        options = (
+            ("--to-revision", self.to_revision),
+            ("--to-time", self.to_time),
+            ("--key-file", self.key_file),
+            ("--cluster", self.cluster),
+        )
+        said = [word for name, value in options if value is not None for word in (name, str(value))]
+        return shlex.join([self.url, *said])
+
+
+#: The option for commands that read the objects in a snapshot.
+encryption_option = click.option(
+    "--encryption-provider-config",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Encryption configuration of the replicas, to decrypt objects that they store encrypted.",
+)
+
+
+def source_options[F: Callable[..., Any]](function: F) -> F:
+    """Add the options that select and decrypt a state in a repository."""
+    for option in (
+        click.option(
+            "--cluster",
+            metavar="ID",
+            help="Cluster id, if several clusters have backups there. Default: the newest backup.",
+        ),
+        click.option(
+            "--key-file",
+            type=click.Path(dir_okay=False, path_type=Path),
+            envvar="QUARTERDECK_KEY_FILE",
+            help="Secret key for encrypted backups.",
+        ),
+        click.option("--to-time", metavar="TIME", help="The state at this time: 2026-01-31T12:00:00Z, or local time."),
+        click.option(
+            "--to-revision", type=click.IntRange(1), help="The state at this revision, from the archived log."
+        ),
+    ):
+        function = option(function)
+    return function
+
+
+def parse_time_ms(text: str) -> int:
+    """Convert an ISO time to milliseconds since 1970. A time without a zone is local. Raises ConfigError."""
+    # Python would read 12.30 as twelve hours and 0.3 seconds.
+    if re.search(r"[T ]\d{1,2}[.,]\d+$", text):
+        raise ConfigError(f"--to-time {text!r}: write hours and minutes with a colon, as in 2026-01-31T12:30")
+    try:
+        return int(datetime.fromisoformat(text).astimezone(UTC).timestamp() * 1000)
+    except ValueError as error:
+        raise ConfigError(f"--to-time {text!r} is not a valid time; write it as 2026-01-31T12:00:00Z") from error
+
+
+@asynccontextmanager
+async def snapshot_file(source: Source, *, is_strict: bool = False) -> AsyncIterator[Path]:
+    """Yield the path of a plain snapshot file with the state. The file exists only inside the block. Notes about
+    damaged backups are printed. For ``is_strict``, see ``materialize``.
+
+    Raises:
+        ConfigError, NotCoveredError, CorruptStateError, StorageError: see ``controlplane.recovery.point_in_time``.
+    """
+    if _is_plain(source):
+        yield Path(source.url)
+        return
+    from controlplane.recovery.bolt_file import is_bolt_file
+    from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
+    from controlplane.recovery.point_in_time import materialize  # imports the clients of object stores
+
+    with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
+        if is_bolt_file(Path(source.url)):
+            if source.to_revision is not None or source.to_time is not None:
+                raise ConfigError(f"{source.url} is a snapshot of etcd, so --to-revision and --to-time cannot be used")
+            converted = Path(scratch, "etcd.snap")
+            err.print(f"{source.url} is a snapshot of etcd: its keys and leases are used, but not its users and roles")
+            for warning in await asyncio.to_thread(convert_etcd_snapshot, Path(source.url), converted):
+                err.print(warning)
+            yield converted
+            return
+        found = await asyncio.to_thread(
+            materialize,
+            source.url,
+            to_revision=source.to_revision,
+            to_time_ms=None if source.to_time is None else parse_time_ms(source.to_time),
+            key_file=source.key_file,
+            scratch=Path(scratch),
+            cluster=source.cluster,
+            is_strict=is_strict,
+        )
+        for note in found.notes:
+            err.print(note)
+        yield found.path
+
+
+def _is_plain(source: Source) -> bool:
+    if source.to_revision is not None or source.to_time is not None:
+        return False
+    try:
+        with open(source.url, "rb") as file:
+            return file.read(len(_PLAIN)) == _PLAIN
+    except OSError:
+        return False

@@ -1,0 +1,132 @@
+"""``qd uninstall`` takes this machine out of its cluster, and removes everything that Quarterdeck has put on it."""
+
+from __future__ import annotations
+
+import os
+import re
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import click
+
+from controlplane.base.duplicates import DuplicateMachineError
+from controlplane.base.errors import ConfigError
+from controlplane.base.volume_notes import VolumeNote
+from controlplane.client import GrpcClient
+from controlplane.qd.cli.common import coroutine, err, settings_of
+from controlplane.qd.cli.options import confirm, destructive_options, may_proceed
+from controlplane.qd.machine.etcd_access import etcd_of
+from controlplane.qd.machine.own_certificates import may_be_copy, refuse_duplicate
+from controlplane.qd.machine.removal import leave_cluster
+from controlplane.qd.machine.removed import is_removed
+from controlplane.qd.machine.settings import MachineSettings, default_folder, pki_of
+from controlplane.qd.machine.uninstall import delete_data, own_files, stop_machine
+from controlplane.qd.machine.volumes import volumes_on_disk
+from controlplane.transport.tls import Reloader
+
+__all__ = ["uninstall"]
+
+_EVERYTHING: Final = "the only control-plane replica, and with it ALL OBJECTS OF THE CLUSTER"
+#: The name of a directory whose volume has moved or was restored; see ``volume_history.retired_handle``.
+_RETIRED: Final = re.compile(r".*\.(data|replaced)-[0-9]+")
+
+
+@click.command()
+@click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False), help="As for `qd server`.")
+@click.option("--force", is_flag=True, help="Do not tell the cluster, for example because it no longer exists.")
+@click.option("--delete-volumes", is_flag=True, help="Also delete the persistent volumes of this machine.")
+@destructive_options
+@click.pass_context
+@coroutine
+async def uninstall(
+    context: click.Context, data_dir: Path | None, yes: bool, force: bool, delete_volumes: bool, dry_run: bool
+) -> None:
+    """Remove Quarterdeck from this machine: its processes, pods, mounts, network settings, service and data.
+
+    A control-plane replica leaves its cluster first. The Python package and files of other programs stay. A machine
+    with persistent volumes is refused: move them with `qd drain NODE --move-volumes`, or add --delete-volumes.
+    """
+    folder = (data_dir or settings_of(context).folder or default_folder()).absolute()
+    machine = MachineSettings.load(folder)
+    if machine is None:
+        raise ConfigError(f"{folder} contains no machine, so nothing was removed; for another folder, use --data-dir")
+    if folder.stat().st_uid != os.geteuid() and os.geteuid() != 0:
+        raise ConfigError(f"{folder} belongs to another user: run this as root")
+    is_member = machine.replica and bool(machine.endpoints) and not is_removed(folder)
+    is_copy = not dry_run and await _is_copy(folder, machine)  # the check marks a copy on its disk
+    volumes = await _volumes(folder, machine)
+    err.print(_losses(folder, machine, volumes))
+    has_original = may_be_copy(folder, machine) if dry_run else is_copy
+    if not (delete_volumes or has_original) and any(map(_may_be_in_use, volumes)):
+        raise ConfigError(
+            f"nothing was removed, because {machine.name} has persistent volumes. To keep their data, first run "
+            f"`qd drain {machine.name} --ignore-daemonsets --move-volumes` on a machine with a control-plane replica. "
+            "To delete their data, add --delete-volumes"
+        )
+    action = f"remove machine {machine.name} and delete its data"
+    if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
+        return
+    if is_copy:
+        stop_machine(folder, machine, err.print)
+    elif is_member and not force:
+        question = f"The other replicas have left. Delete {_EVERYTHING}?"
+        await leave_cluster(folder, machine, err.print, partial(confirm, question, yes=yes, in_scripts=True))
+    else:
+        stop_machine(folder, machine, err.print)
+        if machine.endpoints:
+            condition = (
+                f"{machine.name} is gone, and this disk was no copy of it"
+                if may_be_copy(folder, machine)
+                else "the cluster still exists"
+            )
+            commands = [f"qd member remove {machine.name}"] * is_member + [
+                f"qd delete node {machine.name}"
+            ] * machine.node
+            for command in commands:
+                err.print(f"if {condition}, run on a machine with a control-plane replica: {command}")
+    for path in delete_data(folder):
+        err.print(f"kept, because it may belong to others: {path}")
+    err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
+
+
+def _may_be_in_use(volume: VolumeNote) -> bool:
+    """A retired directory has a claim in its note only if a pod has used it again, after an undo."""
+    return bool(volume.claim) or not _RETIRED.fullmatch(volume.handle)
+
+
+async def _is_copy(folder: Path, machine: MachineSettings) -> bool:
+    try:
+        await refuse_duplicate(folder, machine)
+    except DuplicateMachineError:
+        err.print(f"another machine runs as {machine.name}, so the cluster is not changed")
+        return True
+    return False
+
+
+async def _volumes(folder: Path, machine: MachineSettings) -> list[VolumeNote]:
+    try:
+        tls = Reloader(pki_of(folder).admin)
+    except ConfigError:  # the machine has no replica, or was removed
+        return await volumes_on_disk(folder / "node", None)
+    async with GrpcClient(machine.replicas, credentials=tls) as api:
+        return await volumes_on_disk(folder / "node", api)
+
+
+def _losses(folder: Path, machine: MachineSettings, volumes: list[VolumeNote]) -> str:
+    folders = [f"{path.relative_to(folder)}/" for path in own_files(folder) if path.is_dir()]
+    ends = "the network of the kubelet's pods" if machine.kubelet else "all pods here"
+    lines = [
+        f"This ends {ends}, and deletes from {folder}:",
+        f"  everything in {', '.join(folders)}",
+        f"  {len(volumes)} persistent volumes",
+        *(f"    {one}" for one in volumes),
+        "  the keys and the snapshots of this machine",
+    ]
+    if etcd_of(folder) is not None:
+        lines.append("  one control-plane replica; the cluster's objects, including its Secrets, stay in etcd")
+    elif machine.replica and not machine.endpoints:
+        lines.append(f"  {_EVERYTHING}")
+    elif machine.replica:
+        lines.append("  one control-plane replica; the others keep the cluster's objects")
+    return "\n".join(lines)

@@ -1,0 +1,111 @@
+"""``qd -n NAMESPACE`` before the commands that read snapshots limits them to that namespace."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.qd.cli.snapshot import restore
+from tests.unit.qd.cli.rig import Rig, save
+
+NAMESPACES = ("default", "shop")
+
+
+@pytest.fixture
+def file(rig: Rig, tmp_path: Path) -> str:
+    """A snapshot with the ConfigMap ``a`` in two namespaces. The cluster has lost both since then."""
+    rig.put("{apiVersion: v1, kind: Namespace, metadata: {name: shop}}")
+    for namespace in NAMESPACES:
+        rig.put(f"{{apiVersion: v1, kind: ConfigMap, metadata: {{name: a, namespace: {namespace}}}}}")
+    saved = save(rig, tmp_path / "before.qdsnap")
+    for namespace in NAMESPACES:
+        rig.delete(ConfigMap, "a", namespace)
+    return saved
+
+
+@pytest.fixture(autouse=True)
+def full_restores(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """The files from which the whole cluster would have been restored."""
+    files: list[Path] = []
+
+    async def record(_settings: object, path: Path, *_: object, **__: object) -> None:
+        files.append(path)
+
+    monkeypatch.setattr(restore, "_restore_all", record)
+    return files
+
+
+def restored(rig: Rig) -> list[str]:
+    found = rig.do(rig.client().list(ConfigMap)).items
+    return [one.metadata.namespace for one in found if one.metadata.name == "a"]
+
+
+@pytest.mark.parametrize("more", [(), ("--object", "configmap/a"), ("-n", "shop")])
+def test_restore_changes_only_the_namespace_before_the_command(
+    rig: Rig, file: str, full_restores: list[Path], more: tuple[str, ...]
+) -> None:
+    """Regression: the whole cluster was rewound, and with ``--object`` the object in ``default``."""
+    rig.ok("-n", "shop", "snapshot", "restore", file, "--yes", "--no-undo", *more)
+    assert (restored(rig), full_restores) == (["shop"], [])
+
+
+def test_dry_run_accepts_the_namespace_before_the_command(rig: Rig, file: str) -> None:
+    assert "in namespace shop created (dry run)" in rig.ok("-n", "shop", "snapshot", "restore", file, "--dry-run")
+    assert restored(rig) == []
+
+
+def test_a_full_restore_refuses_the_variable(
+    rig: Rig, file: str, full_restores: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QD_NAMESPACE", "shop")
+    result = rig.run("snapshot", "restore", file, "--yes")
+    assert (result.exit_code, full_restores) == (2, [])
+    assert "cannot honour QD_NAMESPACE: it restores the whole cluster" in result.stderr
+
+
+def test_variable_is_the_default_namespace_of_an_object(rig: Rig, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QD_NAMESPACE", "shop")
+    rig.ok("snapshot", "restore", file, "--object", "configmap/a", "--yes", "--no-undo")
+    assert restored(rig) == ["shop"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(("-n", ""), ()), ((), ("-n", "")), (("-n", "shop"), ("--name", "r1")), ((), ("-n", "shop", "--name", "r1"))],
+)
+def test_restore_refuses_an_empty_namespace_and_a_namespace_for_a_member(
+    rig: Rig, file: str, full_restores: list[Path], before: tuple[str, ...], after: tuple[str, ...]
+) -> None:
+    """An unset variable in ``-n "$NAME"`` must not rewind the whole cluster."""
+    assert rig.run(*before, "snapshot", "restore", file, "--yes", "--no-undo", *after).exit_code == 2
+    assert (restored(rig), full_restores) == ([], [])
+
+
+def test_diff_compares_only_the_namespace(rig: Rig, file: str, tmp_path: Path) -> None:
+    later = save(rig, tmp_path / "later.qdsnap")
+    result = rig.run("-n", "shop", "diff", file, later)
+    assert (result.exit_code, result.stdout) == (1, "- configmap/a in namespace shop\n")
+    assert rig.ok("-n", "kube-system", "diff", file, later) == ""
+    assert rig.run("-n", "shpo", "diff", file, later).exit_code == 2
+
+
+def test_export_writes_only_the_namespace(rig: Rig, file: str) -> None:
+    exported = rig.ok("-n", "shop", "snapshot", "export", file, "-")
+    assert "namespace: shop" in exported
+    assert "namespace: default" not in exported
+    assert exported.count("kind: Namespace") == 1
+    assert rig.run("-n", "shpo", "snapshot", "export", file, "-").exit_code == 2
+
+
+def test_import_applies_only_the_namespace(rig: Rig, file: str) -> None:
+    exported = rig.ok("snapshot", "export", file, "-")
+    assert rig.run("-n", "shpo", "snapshot", "import", "-", stdin=exported).exit_code == 2
+    rig.ok("-n", "shop", "snapshot", "import", "-", stdin=exported)
+    assert restored(rig) == ["shop"]
+
+
+def test_variable_does_not_narrow_an_export(rig: Rig, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QD_NAMESPACE", "shop")
+    assert "namespace: default" in rig.ok("snapshot", "export", file, "-")
