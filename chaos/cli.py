@@ -56,8 +56,8 @@ from chaos.run.search import FaultSearch
 from chaos.run.soak import soak
 from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, reading, verify
 from chaos.workload.load import Rates
-from controlplane.base.capacity import usable_cores
 from controlplane.base.errors import ConfigError
+from controlplane.base.host.capacity import usable_cores
 from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints

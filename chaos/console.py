@@ -12,8 +12,8 @@ import click
 
 from chaos.cluster.cuts import LinkCuts
 from chaos.run.progress import RunProgress
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.qd.cli.common import CliSettings, coroutine, err, settings_of
 from controlplane.qd.cli.live_view import console_client, live_view

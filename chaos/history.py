@@ -24,8 +24,8 @@ from typing import Any, Final, Literal, Self, TextIO, get_args
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.private_files import open_private
-from controlplane.base.process import uncollected
+from controlplane.base.files.private_files import open_private
+from controlplane.base.processes.process import uncollected
 
 __all__ = [
     "FORMAT_VERSION",

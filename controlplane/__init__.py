@@ -26,6 +26,6 @@ if sys.version_info < (3, 14):
         "That keeps a local cluster's data. For machines, see docs/operating/upgrading.md"
     )
 
-from controlplane.base import stderr_copy
+from controlplane.base.processes import stderr_copy
 
 stderr_copy.install()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 
-from controlplane.base.system import exit_unless_linux
+from controlplane.base.host.system import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux("python -m controlplane")
@@ -23,10 +23,10 @@ from typing import Any, TypeVar
 
 import click
 
-from controlplane.base.autoscaler_settings import AutoscalerSettings, autoscaler_options
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.plaintext import insecure_option
-from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
+from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
+from controlplane.base.security.plaintext import insecure_option
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings, autoscaler_options
 from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
 from controlplane.raft.reserve import RESERVE_BYTES
 from controlplane.recovery.config import INTERVAL_MS, KEEP, SNAPSHOT_EVERY, BackupConfig, KeepRules, parse_age_s

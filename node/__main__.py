@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 
-from controlplane.base.system import exit_unless_linux, is_shutting_down
+from controlplane.base.host.system import exit_unless_linux, is_shutting_down
 
 if __name__ == "__main__":
     exit_unless_linux("python -m node")
@@ -22,12 +22,12 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.failure_timings import PULSE_DEAD_S
-from controlplane.base.options import parse_seconds
-from controlplane.base.plaintext import check_loopback, insecure_option
-from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.processes.options import parse_seconds
+from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import SystemRand
-from controlplane.base.signals import STOP_S, on_signals
+from controlplane.base.security.plaintext import check_loopback, insecure_option
+from controlplane.base.timing.failure_timings import PULSE_DEAD_S
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
 from node.agent import Agent

@@ -23,16 +23,14 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.base.cancellation import keep_cancellation, shielded
+from controlplane.base.agent_state.duplicates import DuplicateMachineError, check_not_duplicate, mark_duplicate
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate, mark_duplicate
 from controlplane.base.errors import ConfigError
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.identity import node
-from controlplane.base.listener import bind_http
-from controlplane.base.options import split_address
+from controlplane.base.files.whole_writes import write_at
+from controlplane.base.loop.cancellation import keep_cancellation, shielded
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
-from controlplane.base.whole_writes import write_at
+from controlplane.base.security.identity import node
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
@@ -47,6 +45,8 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     PodStatusReport,
     Welcome,
 )
+from controlplane.transport.ports.http import ObservabilityServer
+from controlplane.transport.ports.listener import bind_http
 from controlplane.transport.tls import Reloader
 from node import metrics
 from node.agent_network import AgentNetwork

@@ -16,10 +16,10 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.loop.cancellation import shielded
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient

@@ -11,9 +11,9 @@ from typing import Final
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from node.layout import Layout
 from node.rules.reserves import RESERVED

@@ -8,7 +8,7 @@ It also stands in for an agent that is being replaced; see ``controlplane.networ
 
 from __future__ import annotations
 
-from controlplane.base.system import exit_unless_linux
+from controlplane.base.host.system import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux("python -m node.edge")
@@ -21,14 +21,14 @@ from pathlib import Path
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_seconds
-from controlplane.base.plaintext import check_loopback, insecure_option
-from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.options import parse_seconds
+from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import SystemRand
-from controlplane.base.signals import STOP_S, on_signals
+from controlplane.base.security.plaintext import check_loopback, insecure_option
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.network.policy_gate import PolicyGate

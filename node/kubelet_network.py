@@ -12,7 +12,7 @@ also uses replicas that have joined later, and the server in the kubelet's kubec
 
 from __future__ import annotations
 
-from controlplane.base.system import exit_unless_linux
+from controlplane.base.host.system import exit_unless_linux
 from controlplane.network.drift import RULES, on_kernel_changes
 
 if __name__ == "__main__":
@@ -31,13 +31,12 @@ from typing import Any, Final
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import Rand, SystemRand
-from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
@@ -50,6 +49,7 @@ from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address, policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.tls import Reloader, TlsFiles
 from controlplane.views.node_view import NodeView
 from node.dns.cluster_names import ClusterNames

@@ -58,11 +58,11 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from controlplane.base.atomic_files import replace_file
-from controlplane.base.directories import remove_tree
 from controlplane.base.errors import ConfigError
-from controlplane.base.json_limits import parse_json
-from controlplane.base.presence import is_dir
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.files.directories import remove_tree
+from controlplane.base.files.presence import is_dir
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["FORMAT_VERSION", "Layout", "UnsafeNameError", "read_json", "write_atomic", "write_json"]

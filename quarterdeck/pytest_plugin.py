@@ -82,7 +82,7 @@ def quarterdeck_namespace(quarterdeck_session: Cluster) -> Iterator[str]:
 @pytest.fixture
 def quarterdeck_operator(request: pytest.FixtureRequest) -> OperatorTester:
     """Tests operators under faults: all of them with ``sweep``, or chosen ones in ``quarterdeck`` with ``start``."""
-    from controlplane.base.system import linux_refusal
+    from controlplane.base.host.system import linux_refusal
     from controlplane.testing.load import load
 
     if (refusal := linux_refusal("the fixture quarterdeck_operator")) is not None:

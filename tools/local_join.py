@@ -17,7 +17,7 @@ from typing import Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.cluster import ClusterClient

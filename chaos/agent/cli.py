@@ -11,9 +11,9 @@ import click
 
 from chaos.agent.config import ChaosAgentConfig
 from chaos.agent.server import ChaosAgentServer
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
-from controlplane.base.process import setup_logging
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.process import setup_logging
 from controlplane.qd.cli.common import coroutine
 from controlplane.transport.tls import Reloader, TlsFiles
 

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.kube.encoding.config_file import Section, read_settings
 
 __all__ = ["ChaosAgentConfig", "ProcessConfig"]

@@ -23,9 +23,9 @@ from typing import Any, Final
 from chaos.agent.config import ChaosAgentConfig, ProcessConfig
 from chaos.cluster.undo import FaultError
 from chaos.faults.resources import CpuGroup, MemoryHogs
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.local import pods
 from controlplane.local.procfs import ProcessStat, began_s, boot_id, catches, stat_of
 from controlplane.qd.local_cluster.faults import damage

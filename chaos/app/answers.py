@@ -18,7 +18,7 @@ from chaos.cluster.target import TargetUrl
 from chaos.judge.urls import shown_url, shown_urls
 from chaos.workload.application import manifest
 from chaos.workload.urls import unanswered_urls
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import INGRESSES, addresses_of

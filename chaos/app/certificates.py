@@ -7,8 +7,8 @@ import copy
 from dataclasses import replace
 
 from chaos.app.manifests import CERT_MANAGER, Application, items, key_of, name_of, namespace_of
-from controlplane.base.identity import node
-from controlplane.base.pki import Authority
+from controlplane.base.security.identity import node
+from controlplane.base.security.pki import Authority
 from controlplane.kube.encoding.values import at
 
 __all__ = ["with_certificates"]

@@ -18,7 +18,7 @@ from chaos.cluster.target import TargetUrl
 from chaos.cluster.workloads import list_messages, workload_of
 from chaos.workload.objects import workload_facts
 from chaos.workload.stores import is_scratch
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.client import ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from controlplane.qd.local_cluster.cluster import LocalCluster

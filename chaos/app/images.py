@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from chaos.app.obstacles import NotWorkingError
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
+from controlplane.base.loop.cancellation import keep_cancellation
 from node.images.store import ImageStore
 from node.runtime.base import ImageError
 

@@ -10,7 +10,7 @@ import yaml
 
 from chaos.app.manifests import Application, Manifest, key_of, name_of, namespace_of
 from chaos.causes import TrialCause
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.kube.encoding.values import at
 
 __all__ = ["patch_text", "patched", "patches_of"]

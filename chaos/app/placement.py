@@ -16,7 +16,7 @@ from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.run.steady_state import SteadyState
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.client import ConflictError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 

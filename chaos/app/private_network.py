@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import subordinate_ids
+from controlplane.base.host import subordinate_ids
 from node.runtime.helper import linux
 
 __all__ = ["main"]

@@ -20,7 +20,7 @@ from chaos.judge.dependencies import DEPENDENCY
 from chaos.judge.findings import Verdict
 from chaos.report.app import COLUMNS
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.qd.cli.tables import table
 
 __all__ = ["AdviceProof", "prove"]

@@ -52,7 +52,7 @@ from chaos.workload.objects import workload_facts
 from chaos.workload.urls import URLS_MAX, unanswered_urls
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.private_files import write_private_text
+from controlplane.base.files.private_files import write_private_text
 from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
 from controlplane.client.http_client import HttpClient

@@ -15,8 +15,8 @@ from typing import Final
 
 from chaos.app.manifests import DEFINITION, Application, Manifest, application_of, items, some
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.text import TextError, read_text
 from controlplane.base.limits import MIB
-from controlplane.base.text import TextError, read_text
 from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import built_in_kinds

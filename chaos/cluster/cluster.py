@@ -22,9 +22,9 @@ from chaos.cluster.selectors import ObservedCluster
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import UndoList
 from chaos.cluster.workloads import TargetPods, pods_wanted, read_workload
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.loop.cancellation import shielded
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import ApiClient, EtcdClient, GrpcClient
 from controlplane.qd.local_cluster.cluster import LocalCluster

@@ -23,8 +23,8 @@ from typing import Any, Final
 from chaos import releases
 from chaos.cluster.machine_disks import MachineDisk
 from chaos.cluster.machines import Machines
-from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.directories import remove_tree, unmount_below
 from controlplane.local import pods as local_pods
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError, Processes

@@ -26,7 +26,7 @@ from typing import Final
 import psutil
 
 from chaos.cluster.undo import FaultError
-from controlplane.base.directories import unmount_below
+from controlplane.base.files.directories import unmount_below
 from controlplane.local.ports import free_port
 from controlplane.local.processes import Processes
 from controlplane.local.procfs import boot_id, catches

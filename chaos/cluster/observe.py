@@ -13,9 +13,9 @@ from typing import Final, Self
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer, OperatorClient
 from controlplane.client.operator_client import leader_of

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import replace_file
+from controlplane.base.files.atomic_files import replace_file
 
 __all__ = ["Pacer", "ShaperOrder", "main"]
 

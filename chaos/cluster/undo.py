@@ -17,9 +17,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.private_files import open_private
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.files.private_files import open_private
 
 __all__ = [
     "FORMAT_VERSION",

@@ -11,8 +11,8 @@ from chaos.ctk.calls import function
 from chaos.faults import REGISTRY
 from chaos.run.actions import ACTIONS
 from chaos.run.trial import Trial, fault_arguments
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.loop.cancellation import keep_cancellation
 
 __all__ = ["FUNCTIONS"]
 

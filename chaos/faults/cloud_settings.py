@@ -14,8 +14,8 @@ from typing import Final
 import yaml
 
 from chaos.cluster.undo import JSON, ImpossibleError
-from controlplane.base.atomic_files import replacing
-from controlplane.base.text import read_text
+from controlplane.base.files.atomic_files import replacing
+from controlplane.base.formats.text import read_text
 from controlplane.kube.encoding.config_file import read_settings_file
 from controlplane.kube.encoding.documents import load_settings
 

@@ -18,8 +18,8 @@ from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError
 from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
 from chaos.flood import dns, tenant
 from chaos.flood.generators import CLIENTS_MAX, GeneratorOrder, Generators, GeneratorTally
-from controlplane.base import identity
 from controlplane.base.rand import Rand
+from controlplane.base.security import identity
 from controlplane.client.etcd_client import Acknowledged, prefix_end
 
 __all__ = ["FAULTS", "active", "until_tally"]

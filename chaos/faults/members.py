@@ -21,7 +21,7 @@ from chaos.faults.disks import until_dead
 from chaos.faults.fault import Fault, known
 from chaos.faults.process import start
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.members_client import MembersClient
 from controlplane.pb.etcd import rpc_pb2

@@ -11,7 +11,7 @@ from chaos.cluster.machine_cluster import GUEST
 from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, known
 from chaos.faults.machines import OnFleet, healthy_machine, machines_of
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
 from controlplane.base.rand import Rand
 from controlplane.kube.objects import node_serves
 from controlplane.pb.k8s.core_v1_pb2 import Node

@@ -14,8 +14,8 @@ import uvloop
 
 from chaos.flood.clients import BEHAVIOURS, Crowd
 from chaos.flood.generators import GeneratorFiles
-from controlplane.base.cancellation import TaskGroup
-from controlplane.base.process import raise_open_files_limit
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.processes.process import raise_open_files_limit
 
 __all__ = ["generate"]
 

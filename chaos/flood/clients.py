@@ -22,9 +22,9 @@ from chaos.flood import dns, h2client, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
 from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.simulated_agent import SimulatedAgent, credentials_of_node
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import run_until_first
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
+from controlplane.base.timing.backoff import Backoff
 from controlplane.client.etcd_client import prefix_end
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 

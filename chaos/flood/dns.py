@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import Final
 
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from node.dns import dns_message
 from node.dns.cluster_names import DOMAIN

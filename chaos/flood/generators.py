@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import remove_temporary_files, replace_file
+from controlplane.base.files.atomic_files import remove_temporary_files, replace_file
 from controlplane.local.environment import environment
 from controlplane.local.processes import Processes
 

@@ -12,10 +12,10 @@ from typing import Final
 
 import grpc
 
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
-from controlplane.base.pki import Authority
 from controlplane.base.rand import SystemRand
+from controlplane.base.security import identity
+from controlplane.base.security.pki import Authority
 from controlplane.client.endpoints import EndpointPool
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Hello, PodStatusReport, Welcome

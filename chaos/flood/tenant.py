@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from chaos.cluster.undo import FaultError
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
-from controlplane.base.sharing import OWNER_ONLY_LABEL
+from controlplane.base.security.sharing import OWNER_ONLY_LABEL
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 

@@ -35,7 +35,7 @@ from chaos.judge.replacements import replacement_findings
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
 from chaos.judge.urls import URL_PARTS, steady_urls, url_findings
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import uncollected
+from controlplane.base.processes.process import uncollected
 
 __all__ = [
     "STEADY_ACKS_MIN",

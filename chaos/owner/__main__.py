@@ -13,7 +13,7 @@ from chaos.owner.search import RepairSearch, RestoreSearch
 from chaos.run.actions import catalogue
 from chaos.run.interruption import interruptible
 from chaos.verify import EXIT_CODES
-from controlplane.base.cancellation import TaskGroup
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.base.rand import SystemRand
 from controlplane.qd.cli.common import coroutine
 

@@ -15,7 +15,7 @@ from chaos.cluster.undo import FaultError
 from chaos.owner.rules import BINDING, CERTIFICATE, JOIN_TOKEN, MACHINE_CERTIFICATE, POD_TOKEN
 from chaos.owner.site import Site
 from chaos.owner.steps import REPLICAS, SPARE
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.qd.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.transport.tls import TlsFiles
 

@@ -24,10 +24,10 @@ from chaos.tracebacks import LogReader, LogWatch, summary
 from chaos.workload.application import SERVICE_PORT, application
 from chaos.workload.fleet import ROWS_PORT, rows_objects
 from chaos.workload.fresh import fetch
-from controlplane.base import identity
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
-from controlplane.base.revocations import Revocations
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.security import identity
+from controlplane.base.security.revocations import Revocations
 from controlplane.local import pods
 from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 from controlplane.qd.machine.settings import pki_of

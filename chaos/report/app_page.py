@@ -9,7 +9,7 @@ from chaos.causes import AppResult
 from chaos.judge.findings import Verdict
 from chaos.report.app import HEADINGS, AppSummary, NumberedCause
 from chaos.report.dependencies import dependency_facts, graph_picture
-from controlplane.base.markup import element
+from controlplane.base.formats.markup import element
 
 __all__ = ["app_parts"]
 

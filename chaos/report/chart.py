@@ -18,7 +18,7 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from chaos.report.figures import decimal
-from controlplane.base.markup import element
+from controlplane.base.formats.markup import element
 
 __all__ = ["AxisScale", "Chart", "Point"]
 

@@ -8,8 +8,8 @@ from xml.etree.ElementTree import Element
 
 from chaos.causes import AppResult
 from chaos.judge.dependencies import Dependency, dependents
-from controlplane.base.markup import element
-from controlplane.base.text import printable
+from controlplane.base.formats.markup import element
+from controlplane.base.formats.text import printable
 
 __all__ = ["dependency_facts", "dependency_text", "graph_lines", "graph_picture"]
 

@@ -36,7 +36,7 @@ from chaos.report.figures import (
 )
 from chaos.report.logs import LogExcerpt, logged
 from chaos.report.text import LOST_RULE, failed_calls, lost_writes, name_of, pods_restarted, repeats
-from controlplane.base.markup import document, element
+from controlplane.base.formats.markup import document, element
 
 __all__ = ["numbers", "page"]
 

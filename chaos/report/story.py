@@ -19,7 +19,7 @@ from chaos.judge.verdict import Report, TrialReport
 from chaos.report.app import COLUMNS
 from chaos.report.figures import checks_by_verdict, failed_requests
 from chaos.report.text import line, lost_writes, safety_and_speed
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 
 __all__ = ["PROMISES", "render_story"]
 

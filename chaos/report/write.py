@@ -17,7 +17,7 @@ from chaos.report.app import cause_text
 from chaos.report.dependencies import dependency_text
 from chaos.report.text import as_dict
 from controlplane.base.errors import ConfigError
-from controlplane.base.private_files import write_private_text
+from controlplane.base.files.private_files import write_private_text
 
 __all__ = ["junit", "write_all"]
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import DeviationError, FaultError
-from controlplane.base.cancellation import keep_cancellation, shielded
+from controlplane.base.loop.cancellation import keep_cancellation, shielded
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.kubeconfig import write_kubeconfig
 

@@ -18,7 +18,7 @@ from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.providers import HttpCall, is_json
 from chaos.run.trial import Trial
 from chaos.workload.url_client import BODY_BYTES_MAX, failure_reason
-from controlplane.base.https import verifying_context
+from controlplane.base.security.https import verifying_context
 
 __all__ = ["send"]
 

@@ -17,7 +17,7 @@ from chaos.cluster.target import DEFAULT_TARGET
 from chaos.history import NodeSeen, PodSeen, Recorder
 from chaos.workload import fetch
 from controlplane.base.clock import Clock
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.client import Informer
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import operator_pb2

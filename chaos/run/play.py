@@ -32,9 +32,9 @@ from chaos.run.providers import abridged, ask, described, is_tolerated
 from chaos.run.steady_state import ActivityResult, ClusterNotSteadyError, NotSteadyError, SteadyState, SteadyStateWatch
 from chaos.run.trial import PodCensus, Trial
 from chaos.workload.load import LoadError
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.local.processes import ProcessError
 
 __all__ = ["TrialLog", "missing_setup", "play_trial"]

@@ -14,10 +14,10 @@ import aiohttp
 import yaml
 
 from chaos.cluster.commands import run_qd
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.tether import tethered
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.tether import tethered
 from controlplane.local.ports import free_port
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.prometheus import find_program

@@ -50,10 +50,10 @@ from chaos.run.watchdog import watchdog
 from chaos.tracebacks import LogWatch, summary
 from chaos.workload import fetch
 from chaos.workload.load import Load, LoadError, Rates, StallDetector, shared_prefix
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.base.private_files import write_private_text
+from controlplane.base.files.private_files import write_private_text
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.client import NotFoundError
 from controlplane.client.etcd_client import Acknowledged, prefix_end

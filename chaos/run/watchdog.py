@@ -16,7 +16,7 @@ from typing import Final
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
 from chaos.cluster.undo import UndoList
-from controlplane.base.private_files import open_private
+from controlplane.base.files.private_files import open_private
 from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["expiry_command", "watchdog"]

@@ -30,8 +30,8 @@ from chaos.flood import dns, tenant
 from chaos.flood.handshakes import with_fast_curve
 from chaos.history import Op, Recorder
 from chaos.workload.pace import Pace
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 

@@ -20,9 +20,9 @@ from chaos.judge.fleet import API, FLEET, FORBIDDEN, ROWS, ROWS_MACHINE
 from chaos.workload.application import SERVICE_PORT, container, manifest, replicated
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
-from controlplane.base.options import split_address
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.processes.options import split_address
 from controlplane.kube.ingresses import HTTP_PORT
 from controlplane.transport.tls import client_context
 

@@ -30,9 +30,9 @@ from chaos.workload.stateful import StatefulPods
 from chaos.workload.url_pods import request_new_pods
 from chaos.workload.urls import UrlClients
 from chaos.workload.watchers import Compactor, LongWatch, ShortWatches, WatchKind
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, EtcdClient
 from controlplane.qd.local_cluster.cluster import LocalCluster

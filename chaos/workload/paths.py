@@ -23,8 +23,8 @@ from chaos.judge.paths import INGRESS, NODE_PORT, PUBLISHED, RATE_PER_S, SENDING
 from chaos.workload.application import WAIT_PATH
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
+from controlplane.base.loop.cancellation import TaskGroup
 
 __all__ = ["PATH_PARTS", "ClientPath", "PathClients", "find_paths", "request"]
 

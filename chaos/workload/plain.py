@@ -27,10 +27,10 @@ from chaos.history import Op, Recorder
 from chaos.judge.plain import BARE_GRPC, CHECKING_GRPC, KUBECONFIG, PLAIN
 from chaos.workload.pace import Pace
 from chaos.workload.plain_caches import CONFIG_MAPS, LABELS, NAMESPACE, PlainCache
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.options import split_address
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.processes.options import split_address
 from controlplane.client import AlreadyExistsError, ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc

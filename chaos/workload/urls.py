@@ -25,9 +25,9 @@ from chaos.judge.urls import KEPT, NEW, SLOW, is_answer, shown_url, shown_urls
 from chaos.workload.grpc_health import HealthConnection
 from chaos.workload.pace import Pace
 from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]

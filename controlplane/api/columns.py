@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import reduce
 from typing import Any, Final
 
-from controlplane.base.times import parse_time
+from controlplane.base.formats.times import parse_time
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at

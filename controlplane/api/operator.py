@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StorageError
-from controlplane.base.process import compiled, version
+from controlplane.base.processes.process import compiled, version
 from controlplane.etcd.restore import LiveRestore
 from controlplane.pb.quarterdeck.internal.v1 import command_pb2
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader

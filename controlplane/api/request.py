@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.flow.queues import Ticket
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.clock import Clock
-from controlplane.base.identity import Identity
 from controlplane.base.limits import REQUEST_S_MAX, SLOW_REQUEST_S
 from controlplane.base.rand import Rand, new_uuid
+from controlplane.base.security.identity import Identity
 from controlplane.kube.users import AUTHENTICATED, Attributes, UserInfo
 
 __all__ = ["ANY_VERSION", "CONTROL_PLANE", "AuthenticatedCaller", "Request", "new_request_id"]

@@ -47,7 +47,7 @@ from controlplane.api.stored.storage import drop_mistyped_fields
 from controlplane.api.stored.watching import Watches
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.cooperative import call_cooperatively
+from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.encoding.unstructured import check_text
 from controlplane.kube.errors import (

@@ -26,6 +26,7 @@ from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduce
 from controlplane.api.flow.calls import pushback
 from controlplane.api.flow.control import OverloadedError
 from controlplane.api.lifecycle import POD_PARTS
+from controlplane.api.open_streams import OpenStreams, StaleError, StreamKind
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.server import ApiServer
@@ -34,11 +35,10 @@ from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import IdentityKind
 from controlplane.base.limits import REQUEST_S_MAX, UNREAD_S_MAX
-from controlplane.base.long_steps import works_on
-from controlplane.base.open_streams import OpenStreams, StaleError, StreamKind
+from controlplane.base.loop.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.base.security.identity import IdentityKind
 from controlplane.kube.errors import ApiError, FieldCause, bad_request
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes

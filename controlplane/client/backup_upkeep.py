@@ -15,7 +15,7 @@ from typing import Final
 
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
-from controlplane.base.restic import Restic, ResticError, begin_step
+from controlplane.client.restic.command import Restic, ResticError, begin_step
 from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ReadBackups, SavedVolume, VolumeJob, VolumeJobStatus
 

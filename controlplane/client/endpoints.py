@@ -19,12 +19,12 @@ from typing import Any, Final
 
 import grpc
 
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.failure_timings import REPLICA_SILENT_S
-from controlplane.base.patience import Patience, within
+from controlplane.base.loop.cancellation import shielded
 from controlplane.base.rand import Rand
+from controlplane.base.timing.failure_timings import REPLICA_SILENT_S
+from controlplane.base.timing.patience import Patience, within
 from controlplane.transport.channel import ChannelOptions, Credentials, credentials_now, new_channel
 
 __all__ = [

@@ -19,11 +19,11 @@ from typing import Any, Final, Self, TypeVar, cast
 
 import grpc
 
-from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.base.timing.backoff import Backoff
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS, ETCD_CHANNEL_OPTIONS, EndpointPool
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.client.retry import LOG_INDEX_KEY, AttemptTimeout, RetryBudget, log_index_in, retry_unavailable

@@ -22,8 +22,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError

@@ -10,12 +10,12 @@ from typing import Any, Final, Self
 import aiohttp
 from yarl import URL
 
-from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
-from controlplane.base.options import split_address
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.base.timing.backoff import Backoff
 from controlplane.client.grpc_client import ATTEMPT_TIMEOUT_MS, TIMEOUT_MS
 from controlplane.client.operator_client import OperatorClient
 from controlplane.kube.errors import ApiError, ExpiredError, NotFoundError, UnavailableError, bad_request

@@ -24,13 +24,13 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterable, MutableMapping, Sequence
 from typing import Any, Final, Generic
 
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
 from controlplane.base.limits import LIST_PAGE_MAX
-from controlplane.base.long_steps import works_on
+from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.loop.long_steps import works_on
 from controlplane.base.rand import Rand
+from controlplane.base.timing.backoff import Backoff
 from controlplane.client import metrics
 from controlplane.client.encoded_objects import EncodedObjects
 from controlplane.client.interface import ApiError, ExpiredError, ObjectSource, UnavailableError, WatchEvent, WatchType

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.patience import Patience
 from controlplane.base.rand import Rand
-from controlplane.base.rate import TokenBucket
+from controlplane.base.timing.backoff import Backoff
+from controlplane.base.timing.patience import Patience
+from controlplane.base.timing.rate import TokenBucket
 from controlplane.client.interface import ApiError, UnavailableError
 
 __all__ = ["LOG_INDEX_KEY", "AttemptTimeout", "RetryBudget", "log_index_in", "retry_unavailable"]

@@ -11,7 +11,7 @@ from typing import Any, Final
 import aiohttp
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.identity import AUTHENTICATED, LIMITED, USERS, Identity, IdentityKind
+from controlplane.base.security.identity import AUTHENTICATED, LIMITED, USERS, Identity, IdentityKind
 from controlplane.transport.tls import Reloader
 
 __all__ = ["ReviewError", "Reviews", "Subject"]

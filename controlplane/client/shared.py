@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, cast
 
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
 from controlplane.client.informer import Informer

@@ -27,11 +27,11 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
-from controlplane.base.backoff import doubled
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.cooperative import share_loop
-from controlplane.base.long_steps import works_on
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.loop.cooperative import share_loop
+from controlplane.base.loop.long_steps import works_on
+from controlplane.base.timing.backoff import doubled
 from controlplane.client import metrics
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.interface import ApiError, ConflictError, FencedError, UnavailableError, UnreadableError

@@ -17,7 +17,7 @@ import click
 
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import LEVELS, setup_logging
+from controlplane.base.processes.process import LEVELS, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_duration_s
-from controlplane.base.programs import run_program
+from controlplane.base.processes.options import parse_duration_s
+from controlplane.base.processes.programs import run_program
 from controlplane.cloud.provider import (
     CloudError,
     CloudProvider,

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.timing.backoff import doubled
 from controlplane.cloud import node_marks, templates
 from controlplane.cloud.provider import CALL_S, NodeGroup, NodeGroups
 from controlplane.cloud.scale_up import GroupState

@@ -21,9 +21,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.interface import ApiError, NotFoundError, UnavailableError

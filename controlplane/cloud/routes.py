@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.timing.backoff import doubled
 from controlplane.client.caches import Cache, EventSink
 from controlplane.client.interface import UnavailableError
 from controlplane.cloud.machines import call_provider, describe_failure

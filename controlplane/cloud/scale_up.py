@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.cooperative import let_others_run
-from controlplane.base.options import parse_duration_s
+from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.processes.options import parse_duration_s
 from controlplane.cloud import templates
 from controlplane.cloud.provider import NodeGroup
 from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_fixed, waits

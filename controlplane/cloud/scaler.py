@@ -21,9 +21,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.timing.backoff import doubled
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError, UnavailableError
 from controlplane.client.storage_objects import StorageObjects, read

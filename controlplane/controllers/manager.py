@@ -17,16 +17,16 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
-from controlplane.base.controller_choice import ControllerChoice
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
-from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient
 from controlplane.client.workqueue import WorkQueue
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.controllers.indexes import add_indexes
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

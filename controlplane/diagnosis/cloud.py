@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.client.interface import ApiClient
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from controlplane.base.lineage import LINEAGE_FILE
+from controlplane.base.agent_state.lineage import LINEAGE_FILE
 from controlplane.diagnosis.finding import ClusterFinding
 
 __all__ = ["of_refused_nodes"]

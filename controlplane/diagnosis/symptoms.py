@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.kube.objects import AGENT_HTTP_PORT, node_is_suspect
 from controlplane.pb.k8s.core_v1_pb2 import Node
 

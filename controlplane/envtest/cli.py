@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.envtest.quick_start import prepare_imports
 from controlplane.envtest.scripts import default_folder, variables, write_scripts
 from controlplane.qd.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail

@@ -16,12 +16,12 @@ from controlplane.api.admission.claims import make_local_class
 from controlplane.api.flow.defaults import default_schemas
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
+from controlplane.base.processes.signals import on_signals
 from controlplane.base.rand import SystemRand
-from controlplane.base.signals import on_signals
 from controlplane.controllers.cluster.custom_resources import CustomResourceCleanup
 from controlplane.controllers.manager import ControllerManager
 from controlplane.envtest.first_objects import create_first_objects

@@ -19,8 +19,8 @@ from controlplane.api.access.settings import AccessSettings
 from controlplane.api.access.tokens import ISSUER
 from controlplane.api.admission.addresses import NODE_PORTS
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.text import TextError, read_text
 from controlplane.base.limits import MIB
-from controlplane.base.text import TextError, read_text
 from controlplane.envtest.plugins import OPTIONAL_PLUGINS, PluginSettings
 from controlplane.kube.admission_plugins import PLUGINS
 from controlplane.kube.users import AUTHENTICATED, UserInfo

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.atomic_files import replace_file
 
 __all__ = ["default_folder", "variables", "write_scripts"]
 

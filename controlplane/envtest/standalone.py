@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import ADMINS, member, user
-from controlplane.base.pki import Authority, KeyPair
+from controlplane.base.security.identity import ADMINS, member, user
+from controlplane.base.security.pki import Authority, KeyPair
 from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.local.ports import free_port
 

@@ -22,7 +22,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.options import Retention
+from controlplane.base.processes.options import Retention
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.types import RaftHandle
 from controlplane.store.kv import KVStore

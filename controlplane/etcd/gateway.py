@@ -29,11 +29,11 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.base.errors import Code
-from controlplane.base.http import json_response
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
 from controlplane.etcd.streams import together
 from controlplane.pb.etcd import rpc_pb2, v3election_pb2, v3lock_pb2
 from controlplane.transport.handlers import HandlerTable, LocalContext
+from controlplane.transport.ports.http import json_response
 
 _log = logging.getLogger("quarterdeck.gateway")
 

@@ -23,10 +23,10 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypedDict, cast
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.cooperative import call_cooperatively, in_steps
-from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.formats.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.limits import PROPOSALS_PENDING_MAX, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
+from controlplane.base.loop.cooperative import call_cooperatively, in_steps
 from controlplane.base.plain_metrics import PlainCounter
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.etcd import metrics

@@ -14,7 +14,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, UnknownMetricFamily
 
 from controlplane.base.plain_metrics import PlainCounter
-from controlplane.base.process import CheckOutcomes
+from controlplane.base.processes.process import CheckOutcomes
 from controlplane.raft.types import RaftHandle
 from controlplane.store.store import Store
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.key_loading import load_key_pair
-from controlplane.base.text import TextError, read_text
+from controlplane.base.formats.text import TextError, read_text
+from controlplane.base.security.key_loading import load_key_pair
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 
 SCHEME: Final = "etcd://"

@@ -18,10 +18,10 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from controlplane.api.stored.objects import mod_compare, put_op
-from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import Code, ConfigError, StatusError, StoreChangedError
+from controlplane.base.files.atomic_files import write_private
+from controlplane.base.files.presence import exists
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
-from controlplane.base.presence import exists
 from controlplane.base.rand import Rand
 from controlplane.external.config import REVISION_FILE
 from controlplane.external.connection import EtcdConnection, RawCall

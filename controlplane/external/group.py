@@ -23,8 +23,8 @@ from typing import Final
 from controlplane.api.stored.objects import mod_compare, put_op
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, ConfigError, RemovedError, StatusError, StoreChangedError
-from controlplane.base.options import split_address
-from controlplane.base.process import version
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.external.continuity import Continuity

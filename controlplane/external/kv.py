@@ -22,10 +22,10 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final
 
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
+from controlplane.base.timing.backoff import Backoff
 from controlplane.external.connection import RETRIED, EtcdConnection
 from controlplane.external.keys import MARKER_PREFIX, RECORD_KEY
 from controlplane.external.watch import follow

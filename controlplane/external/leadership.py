@@ -16,10 +16,10 @@ import math
 from typing import Final
 
 from controlplane.api.stored.objects import mod_compare
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.patience import Patience
+from controlplane.base.host.capacity import slow_step_s
+from controlplane.base.timing.patience import Patience
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.external import metrics
 from controlplane.external.connection import RETRIED

@@ -13,10 +13,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import ExitStack, closing
 from typing import Final
 
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
+from controlplane.base.timing.backoff import Backoff
 from controlplane.external import metrics
 from controlplane.external.connection import RETRIED, EtcdConnection, EtcdStream
 from controlplane.pb.etcd import rpc_pb2 as e

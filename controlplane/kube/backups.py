@@ -21,8 +21,8 @@ from functools import cache, lru_cache
 from itertools import product
 from typing import Any, Final, Self
 
-from controlplane.base import failure_timings
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.timing import failure_timings
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
-from controlplane.base.times import duration_ns
+from controlplane.base.formats.times import duration_ns
 
 __all__ = ["CronSchedule", "Interval", "Schedule", "ScheduleError", "parse", "zone"]
 

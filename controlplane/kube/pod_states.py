@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.pb.k8s.core_v1_pb2 import ContainerState, ContainerStatus, Pod
 
 __all__ = ["container_state", "unready_containers"]

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from controlplane.base.identity import AUTHENTICATED, LIMITED, USERS
+from controlplane.base.security.identity import AUTHENTICATED, LIMITED, USERS
 
 __all__ = ["AUTHENTICATED", "USERS", "Attributes", "UserInfo", "service_account", "user_name", "user_named"]
 

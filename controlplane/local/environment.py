@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from controlplane.base import process
-from controlplane.base.packages import with_our_node
+from controlplane.base.processes import process
+from controlplane.base.processes.packages import with_our_node
 from controlplane.local import native
 
 __all__ = ["compiled", "environment"]

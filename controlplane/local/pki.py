@@ -6,7 +6,7 @@ Layout::
       ca.crt ca.key         the certificate authority; the owner of the key controls the cluster. During a replacement,
                             ca.crt contains the new authority, followed by the old ones that are still trusted
       ca.crt.crl            revocation lists, if any certificate is revoked
-      ca.crt.revoked        the revoked names (``base.revocations``)
+      ca.crt.revoked        the revoked names (``base.security.revocations``)
       admin.crt admin.key   the administrator (group system:masters)
       members/NAME.crt .key
       nodes/NAME.crt .key
@@ -25,8 +25,9 @@ from pathlib import Path
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import ADMINS, Identity, IdentityKind, user
-from controlplane.base.pki import (
+from controlplane.base.files.presence import glob, is_file
+from controlplane.base.security.identity import ADMINS, Identity, IdentityKind, user
+from controlplane.base.security.pki import (
     CA_DAYS,
     LEAF_DAYS,
     Authority,
@@ -39,8 +40,7 @@ from controlplane.base.pki import (
     split_certificates,
     write_public,
 )
-from controlplane.base.presence import glob, is_file
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
 from controlplane.transport.tls import TlsFiles, revoked_names_of
 
 __all__ = ["ADMIN", "FOLDER", "IssuedCertificate", "Pki"]

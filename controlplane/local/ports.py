@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
-from controlplane.base.system import is_linux
+from controlplane.base.host.system import is_linux
+from controlplane.base.processes.options import split_address
 
 __all__ = ["free_port", "is_free", "reserving"]
 

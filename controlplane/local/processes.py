@@ -25,9 +25,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from signal import SIGTERM, Signals
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.private_files import open_private
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.files.private_files import open_private
 from controlplane.local.procfs import boot_id, stat_of
 
 __all__ = ["ProcessError", "Processes"]

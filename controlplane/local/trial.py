@@ -18,9 +18,9 @@ from typing import Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, CorruptStateError, QuarterdeckError, StatusError
-from controlplane.base.identity import member
+from controlplane.base.processes.tether import TetheredProgram, tethered
 from controlplane.base.rand import SystemRand
-from controlplane.base.tether import TetheredProgram, tethered
+from controlplane.base.security.identity import member
 from controlplane.client import EtcdClient
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.environment import environment

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 
-from controlplane.base.system import exit_unless_linux
+from controlplane.base.host.system import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux("python -m controlplane.manager")
@@ -31,17 +31,17 @@ import psutil
 import uvloop
 from prometheus_client import disable_created_metrics
 
-from controlplane.base import failpoints
-from controlplane.base.autoscaler_settings import AutoscalerSettings, autoscaler_options
 from controlplane.base.clock import SystemClock, run_until_first
-from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.process import LEVELS, GcTuning, raise_open_files_limit, setup_logging
+from controlplane.base.loop.work_marks import EXIT_STALLED, MARK_BYTES
+from controlplane.base.processes import failpoints
+from controlplane.base.processes.process import LEVELS, GcTuning, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
-from controlplane.base.work_marks import EXIT_STALLED, MARK_BYTES
 from controlplane.client.interface import UnavailableError
 from controlplane.client.socket_client import SocketCalls
 from controlplane.cloud.provider import load_provider
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings, autoscaler_options
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.manager.program import Manager, ManagerSettings
 from controlplane.manager.watchdog import StalledError
 from controlplane.transport.socket_calls import SocketCaller

@@ -11,8 +11,8 @@ import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.patience import Patience
 from controlplane.base.rand import Rand
+from controlplane.base.timing.patience import Patience
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.interface import UnavailableError
 from controlplane.client.socket_client import SocketCalls

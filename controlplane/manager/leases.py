@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first, until_tick_s
-from controlplane.base.times import time_s
+from controlplane.base.formats.times import time_s
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.kube.encoding.unstructured import fields_of, set_fields

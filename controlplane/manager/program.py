@@ -20,23 +20,23 @@ from pathlib import Path
 
 from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
-from controlplane.base.autoscaler_settings import AutoscalerSettings
-from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.controller_choice import ControllerChoice
-from controlplane.base.cooperative import has_background_work
-from controlplane.base.exposition import metrics_text
+from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.loop.cooperative import has_background_work
+from controlplane.base.loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
-from controlplane.base.work_marks import WorkMarks
 from controlplane.client.events import EventRecorder
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.manager.remote import RemoteAgents, RemoteKinds, connected_nodes, read_extension
 from controlplane.manager.standby import StandbyCaches
 from controlplane.manager.watchdog import PendingStep, StalledError, Watchdog
 from controlplane.manager.workers import Workers
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
+from controlplane.transport.ports.exposition import metrics_text
 
 __all__ = ["Manager", "ManagerSettings"]
 

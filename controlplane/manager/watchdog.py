@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.patience import Patience
+from controlplane.base.host.capacity import slow_step_s
+from controlplane.base.timing.patience import Patience
 
 __all__ = ["STALL_S", "PendingStep", "StalledError", "Watchdog"]
 

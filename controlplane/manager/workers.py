@@ -12,12 +12,10 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from controlplane.api.ownership import managers
-from controlplane.base.autoscaler_settings import AutoscalerSettings
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.controller_choice import ControllerChoice
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
-from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink, KindSource
 from controlplane.client.events import ComponentEvents, EventRecorder
 from controlplane.client.fenced import FencedClient
@@ -25,10 +23,12 @@ from controlplane.client.typed import TypedClient
 from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import load_provider
 from controlplane.controllers.access.root_certificates import RootCertificates
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.backups.gateway import GatewayProcess
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.cluster.state_metrics import ObjectMetrics
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.network.load_balancer import NodeLoadBalancer
 from controlplane.controllers.storage.volumes import NodeCalls, VolumeController

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.programs import run_program
+from controlplane.base.processes.programs import run_program
 
 __all__ = ["LOAD_RULES", "NetworkError", "load_rules", "load_rules_async", "run_command"]
 

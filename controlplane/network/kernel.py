@@ -18,7 +18,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import replace_file
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.network.commands import NetworkError, load_rules, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.firewall import Firewall

@@ -29,9 +29,9 @@ from ipaddress import IPv4Address
 from itertools import islice
 from typing import Final, Protocol
 
-from controlplane.base import failure_timings
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
+from controlplane.base.timing import failure_timings
 from controlplane.network.plan import TUNNEL_PORT
 
 __all__ = ["DEAD_S", "PROBES_MAX", "ROUND_S", "LinkDefect", "PingProbe", "Pulse", "PulseProbe", "TcpProbe"]

@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Final, Self
 
-from controlplane.base.atomic_files import replace_file
-from controlplane.base.failure_timings import HUNG_S
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.timing.failure_timings import HUNG_S
 
 __all__ = ["ServingReport", "report_path"]
 

@@ -13,8 +13,8 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import socket_address
-from controlplane.base.failure_timings import HUNG_S, PROGRESS_S
+from controlplane.base.files.directories import socket_address
+from controlplane.base.timing.failure_timings import HUNG_S, PROGRESS_S
 from controlplane.network.serving import ServingReport, report_path
 
 __all__ = ["ReportReceiver", "ReportSender"]

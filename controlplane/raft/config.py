@@ -10,9 +10,9 @@ import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from controlplane.base import failure_timings
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import BATCH_BYTES_MAX, FRAME_BYTES_MAX, MIB, REQUEST_BYTES_MAX
+from controlplane.base.timing import failure_timings
 from controlplane.raft.types import Member
 
 #: Most bytes around a batch in a log entry, and around the entries in a frame.

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.system import FULL_SYNC, is_linux, sync_to_disk
-from controlplane.base.whole_writes import write_at
+from controlplane.base.files.whole_writes import write_at
+from controlplane.base.host.system import FULL_SYNC, is_linux, sync_to_disk
 
 LOCK_NAME = "LOCK"
 #: Errors of the disk itself, which may go away. Any other error means a wrong setting.

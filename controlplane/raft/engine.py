@@ -23,8 +23,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import SlicedCall
 from controlplane.base.errors import CorruptStateError, StatusError
+from controlplane.base.loop.cooperative import SlicedCall
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.raft.config import RaftConfig

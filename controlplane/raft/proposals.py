@@ -6,8 +6,8 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
-from controlplane.base.encoding import BATCH_FORMAT_VERSION, batch_of, record_of, request_id_of
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION, batch_of, record_of, request_id_of
 from controlplane.base.limits import BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX, PROPOSALS_PENDING_MAX
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Proposal
 from controlplane.raft.types import Applied, NeverSent, Outcome, UnknownOutcome

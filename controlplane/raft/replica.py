@@ -30,8 +30,7 @@ from typing import TypeVar
 
 from controlplane.base.clock import Clock, SystemClock, next_tick
 from controlplane.base.errors import Code, QuarterdeckError, RemovedError, StatusError, StoppedError, StorageError
-from controlplane.base.listener import Listener
-from controlplane.base.process import uncollected
+from controlplane.base.processes.process import uncollected
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import HelloAck
@@ -69,6 +68,7 @@ from controlplane.raft.types import (
     UnknownOutcome,
 )
 from controlplane.transport.peer import PeerAddress, PeerLinks
+from controlplane.transport.ports.listener import Listener
 from controlplane.transport.tls import Reloader
 
 _log = logging.getLogger("quarterdeck.raft")

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import StorageError
+from controlplane.base.files.preallocation import preallocate
 from controlplane.base.limits import MIB
-from controlplane.base.preallocation import preallocate
 from controlplane.raft.metrics import DISK_FULL, DISK_RESERVE_BYTES
 
 __all__ = ["REFILL_S", "RESERVE_BYTES", "LogReserve"]

@@ -1,4 +1,4 @@
-"""Stretches Raft's timeouts while a voter is slow, by the rule of ``base.patience``.
+"""Stretches Raft's timeouts while a voter is slow, by the rule of ``base.timing.patience``.
 
 Each replica measures the delay of its own event loop, and writes it into its messages. A replica stretches its timeouts
 by its own delays, and by those of the voters that it hears. Followers hear each other only in an election, so a slow
@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from controlplane.base.clock import Clock, until_tick_s
-from controlplane.base.patience import Patience, Stopwatch
+from controlplane.base.timing.patience import Patience, Stopwatch
 
 __all__ = ["Lateness", "Processor", "Timeouts"]
 
@@ -95,7 +95,7 @@ class Processor(NamedTuple):
 
     Attributes:
         runnable_s: returns the seconds for which the event loop has run or waited for a processor.
-        slow_step_s: see ``base.capacity.slow_step_s``.
+        slow_step_s: see ``base.host.capacity.slow_step_s``.
     """
 
     runnable_s: Callable[[], float]

@@ -7,7 +7,7 @@ import json
 from dataclasses import asdict, dataclass, replace
 from typing import Final, Self
 
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.kube.pod_moves import RECORD
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 

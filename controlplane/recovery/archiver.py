@@ -30,12 +30,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.timing.backoff import Backoff
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.raft.types import LogTail, RaftLogReader
 from controlplane.recovery import metrics

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.pb.etcd import rpc_pb2

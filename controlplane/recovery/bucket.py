@@ -1,7 +1,7 @@
 """Collects the variables with which machines with a replica reach a bucket, and turns them into options of s3fs.
 
 restic and s3fs read different variables and files. ``qd backup enable`` therefore resolves them once, and stores one
-spelling of each. ``base.restic_location`` passes the result to restic.
+spelling of each. ``client.restic.location`` passes the result to restic.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.kernel import memfd_create
-from controlplane.base.restic_location import AUTHORITIES, endpoint_in, ignores_endpoints, region_in
-from controlplane.base.text import read_text
+from controlplane.base.formats.text import read_text
+from controlplane.base.host.kernel import memfd_create
+from controlplane.client.restic.location import AUTHORITIES, endpoint_in, ignores_endpoints, region_in
 
 __all__ = [
     "KEY_ID",

@@ -14,7 +14,7 @@ from typing import Final, Self
 from urllib.parse import urlsplit
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_seconds
+from controlplane.base.processes.options import parse_seconds
 
 
 def parse_age_s(text: str) -> int:

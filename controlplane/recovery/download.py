@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from controlplane.base.atomic_files import replacing
 from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.files.atomic_files import replacing
 from controlplane.client import OperatorClient
 from controlplane.raft.snapshots import read_snapshot_chunks
 from controlplane.recovery.installation import Installation

@@ -39,9 +39,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.base.formats.text import read_text
+from controlplane.base.host.system import sync_to_disk
 from controlplane.base.rand import SystemRand
-from controlplane.base.system import sync_to_disk
-from controlplane.base.text import read_text
 
 MAGIC: Final = b"age-encryption.org/v1\n"
 _OTHER_MAGIC: Final = b"age-encryption.org/"

@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from controlplane.api.stored.encryption_at_rest import Encryption
-from controlplane.base.json_limits import parse_json
-from controlplane.base.text import printable
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.formats.text import printable
 from controlplane.kube.pod_moves import REBALANCE
 from controlplane.recovery.carry_over import is_condition
 from controlplane.recovery.installation import KEPT, Installation

@@ -29,9 +29,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import parse_qsl, urlsplit, urlunsplit
 
-from controlplane.base.atomic_files import TEMPORARY_PREFIX, make_folder, replacing
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.files.atomic_files import TEMPORARY_PREFIX, make_folder, replacing
 from controlplane.base.limits import MIB
 from controlplane.recovery import bucket
 

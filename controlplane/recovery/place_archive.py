@@ -20,13 +20,13 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.failure_timings import LEASE_RENEWAL_S
-from controlplane.base.pki import write_private
+from controlplane.base.processes.tether import tethered
 from controlplane.base.rand import Rand
-from controlplane.base.restic_location import AUTHORITIES
-from controlplane.base.tether import tethered
+from controlplane.base.security.pki import write_private
+from controlplane.base.timing.failure_timings import LEASE_RENEWAL_S
 from controlplane.client.backup_objects import OBJECT_BACKUPS, list_objects, new_object, write_status
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError
+from controlplane.client.restic.location import AUTHORITIES
 from controlplane.kube.backup_health import OBJECTS_REPORT_S
 from controlplane.kube.backups import (
     BackupReport,

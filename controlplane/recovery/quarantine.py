@@ -10,9 +10,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import replacing
 from controlplane.base.errors import CorruptStateError
-from controlplane.base.system import sync_directory
+from controlplane.base.files.atomic_files import replacing
+from controlplane.base.host.system import sync_directory
 
 #: Name of the file that keeps a replica from starting. The file contains the reason.
 MARK: Final = "CORRUPT"

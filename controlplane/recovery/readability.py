@@ -14,8 +14,8 @@ from typing import Final
 
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption, resource_at, shown
 from controlplane.api.stored.storage import ENCRYPTED, REGISTRY
+from controlplane.base.formats.text import printable
 from controlplane.base.limits import MIB
-from controlplane.base.text import printable
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.recovery.installation import Installation
 from controlplane.store.key_classes import ALLOWS_UNREADABLE, ENCRYPTION_RECORD

@@ -39,8 +39,8 @@ from typing import BinaryIO, Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from google.protobuf.message import DecodeError
 
-from controlplane.base.compression import ZstdError, compress, content_bytes, decompress
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.formats.compression import ZstdError, compress, content_bytes, decompress
 from controlplane.base.limits import MIB
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.raft.snapshots import SnapshotInfo, inspect_snapshot_file

@@ -23,7 +23,7 @@ from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.api.stored.storage import REGISTRY, decode, is_at_old_place, name_in_key, raw_message, read
 from controlplane.base.errors import Code
-from controlplane.base.json_limits import STORED_DEPTH_MAX, parse_json
+from controlplane.base.formats.json_limits import STORED_DEPTH_MAX, parse_json
 from controlplane.client.interface import ApiClient
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.encoding.values import at

@@ -12,10 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import write_private
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import exists
+from controlplane.base.files.atomic_files import write_private
+from controlplane.base.files.presence import exists
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.place import BackupPlace, credentials_in, moved_to, place_named

@@ -16,7 +16,7 @@ from typing import Final
 
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.controllers.network.api_service import ApiReplica
 
 __all__ = ["ApiReplicas", "service_ports"]

@@ -48,26 +48,23 @@ from controlplane.api.ownership.managers import KUBELET
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.encrypted_store import EncryptedStore
-from controlplane.base import failpoints
 from controlplane.base.clock import Clock, SystemClock, run_until_first
-from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError, StoreChangedError
-from controlplane.base.exposition import merged
-from controlplane.base.identity import Identity, member
 from controlplane.base.limits import MIB
-from controlplane.base.listener import bind_http
-from controlplane.base.options import split_address
-from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, uncollected, version, watch_loop
-from controlplane.base.quick_exit import close_sockets_early_at_exit
+from controlplane.base.processes import failpoints
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.process import KUBERNETES, GcPauses, GcTuning, uncollected, version, watch_loop
+from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import Rand, SystemRand
-from controlplane.base.revocations import Revocations
-from controlplane.base.signals import STOP_S, on_signals
+from controlplane.base.security.identity import Identity, member
+from controlplane.base.security.revocations import Revocations
 from controlplane.client.caches import Caches
 from controlplane.client.events import EventRecorder
 from controlplane.client.informer import Informer
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.cloud.provider import load_provider
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.diagnosis.founding import of_refused_nodes
 from controlplane.etcd import metrics as etcd_metrics
 from controlplane.kube.admission_plugins import parse_plugins
@@ -96,6 +93,7 @@ from controlplane.replica.own_keys import OwnKeyEncryption
 from controlplane.replica.pending_connections import PendingConnections
 from controlplane.replica.presence import presence_in
 from controlplane.replica.quarantined_objects import quarantine_problem, tell_quarantined
+from controlplane.replica.quick_exit import close_sockets_early_at_exit
 from controlplane.replica.remote_managers import RemoteManagers
 from controlplane.replica.revoked_names import RevocationFollower
 from controlplane.replica.stand_in import StandIn
@@ -111,6 +109,8 @@ from controlplane.transport import server as grpc_server
 from controlplane.transport.authorization import AuthorizationInterceptor, RevocationInterceptor
 from controlplane.transport.h2.server import H2Server
 from controlplane.transport.handlers import WrappingInterceptor
+from controlplane.transport.ports.exposition import merged
+from controlplane.transport.ports.listener import bind_http
 from controlplane.transport.tls import Reloader, TlsFiles, server_context
 
 if TYPE_CHECKING:

@@ -22,11 +22,11 @@ from prometheus_client import Gauge
 
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.api.stored.objects import fence_revisions, fenced, mod_compare, put_op
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, until_tick_s, wait_event
 from controlplane.base.errors import StatusError
-from controlplane.base.patience import Patience, within
+from controlplane.base.host.capacity import slow_step_s
 from controlplane.base.rand import Rand
+from controlplane.base.timing.patience import Patience, within
 from controlplane.client.fence import WAITED_OUT
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.pb.etcd import rpc_pb2

@@ -18,15 +18,15 @@ import grpc
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from controlplane.api.open_streams import OpenStreams
 from controlplane.api.operator import OperatorService
 from controlplane.api.replica_group import ReplicaGroup
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
+from controlplane.base.host.capacity import slow_step_s
 from controlplane.base.limits import MIB
-from controlplane.base.open_streams import OpenStreams
-from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention
-from controlplane.base.process import Check
+from controlplane.base.processes.options import RETENTION_DEFAULT_S, parse_retention
+from controlplane.base.processes.process import Check
 from controlplane.base.rand import Rand
 from controlplane.client.fence import acquire_fence
 from controlplane.etcd import service as etcd_service

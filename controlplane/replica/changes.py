@@ -20,9 +20,9 @@ from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.unreadable import UnreadableValue, is_omissible, read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, has_background_work
 from controlplane.base.errors import Code
-from controlplane.base.patience import Patience
+from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively, has_background_work
+from controlplane.base.timing.patience import Patience
 from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
 from controlplane.kube.errors import ApiError, UnavailableError
 from controlplane.pb.etcd.kv_pb2 import Event

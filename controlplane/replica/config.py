@@ -14,12 +14,12 @@ from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from controlplane.base.autoscaler_settings import AutoscalerSettings
-from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
-from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention, split_address
-from controlplane.base.plaintext import INSECURE_FLAG, check_loopback
+from controlplane.base.processes.options import RETENTION_DEFAULT_S, parse_retention, split_address
+from controlplane.base.security.plaintext import INSECURE_FLAG, check_loopback
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.external.config import LEASE_TTL_S, StoreConfig
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig

@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING, Final
 import grpc
 
 from controlplane.api.nodes.sessions import Sessions
-from controlplane.base.cancellation import shielded
+from controlplane.api.open_streams import OpenStreams
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import StatusError
-from controlplane.base.open_streams import OpenStreams
+from controlplane.base.loop.cancellation import shielded
 from controlplane.etcd.cluster import LEAVE_CHANNEL, STAY
 from controlplane.replica.backend import Backend
 from controlplane.transport.h2.server import H2Server
 
 if TYPE_CHECKING:  # a replica imports aiohttp only after it has taken part in the cluster
-    from controlplane.base.http import ObservabilityServer
+    from controlplane.transport.ports.http import ObservabilityServer
 
 __all__ = ["ReplicaDrain"]
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 from prometheus_client.registry import Collector
 
+from controlplane.api.open_streams import OpenStreams
 from controlplane.api.operator import replica_status
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.open_streams import OpenStreams
-from controlplane.base.process import Check
+from controlplane.base.processes.process import Check
 from controlplane.base.rand import Rand
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.replicas import too_old

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.api.stored.objects import delete_op, put_op
-from controlplane.base.atomic_files import replacing
 from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.base.files.atomic_files import replacing
 from controlplane.diagnosis.timeline import STORE_PREFIX, key_of
 from controlplane.external.config import INSTALLATION_FILE
 from controlplane.external.connection import RawCall

@@ -14,10 +14,10 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import StatusError
-from controlplane.base.patience import Patience, Stopwatch
+from controlplane.base.host.capacity import slow_step_s
+from controlplane.base.timing.patience import Patience, Stopwatch
 
 __all__ = ["PATIENCE_S", "follow_freshness"]
 

@@ -21,15 +21,14 @@ from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import Clock
-from controlplane.base.controller_choice import ControllerChoice
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.pki import Authority
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.pki import Authority
+from controlplane.base.security.revocations import Revocations
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiClient
 from controlplane.controllers.access.certificate_signer import CertificateSigner
 from controlplane.controllers.cluster.flow_schemas import FlowSchemas
+from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.controllers.indexes import add_leader_indexes
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.network.api_service import ApiServiceController
@@ -51,6 +50,7 @@ from controlplane.rest.proxy import is_proxied
 from controlplane.rest.server import KubernetesApi
 from controlplane.scheduler import metrics  # noqa: F401 - serve these names before the manager process has started
 from controlplane.store.kv import KVStore
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.tls import revoked_names_of
 
 __all__ = [

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock, until_tick_s, wait_event
-from controlplane.base.patience import Patience, Stopwatch
+from controlplane.base.host.capacity import slow_step_s
+from controlplane.base.timing.patience import Patience, Stopwatch
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse

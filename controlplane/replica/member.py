@@ -25,8 +25,8 @@ import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.options import split_address
-from controlplane.base.presence import is_dir
+from controlplane.base.files.presence import is_dir
+from controlplane.base.processes.options import split_address
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.raft.config import MemberConfig
 from controlplane.raft.membership import Founding, Membership, peek_founding

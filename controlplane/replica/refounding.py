@@ -13,9 +13,9 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import write_public
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.presence import exists
+from controlplane.base.files.atomic_files import write_public
+from controlplane.base.files.presence import exists
 from controlplane.raft.config import cluster_id_of
 from controlplane.replica.config import ReplicaConfig
 

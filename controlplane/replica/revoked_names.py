@@ -11,7 +11,7 @@ from typing import Final
 from controlplane.api.stored.objects import mod_compare, put_op
 from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest, TxnRequest
 from controlplane.store.kv import KVStore
 from controlplane.transport.tls import Reloader
@@ -46,7 +46,7 @@ class RevocationFollower:
 
     async def merge(self) -> None:
         """Reading needs no majority. Raises StatusError, and ConfigError if a stored list is damaged."""
-        from controlplane.base.pki import revocation_keys  # imported late, because only TLS needs cryptography
+        from controlplane.base.security.pki import revocation_keys  # imported late, because only TLS needs cryptography
 
         tls = self._tls
         if tls.authorities != self._authorities:

@@ -18,11 +18,11 @@ from typing import Any, Final
 from aiohttp import web
 
 from controlplane.api.replica_group import ReplicaGroup
-from controlplane.base.exposition import SharedRendering
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient, ApiError
 from controlplane.kube.objects import AGENT_HTTP_PORT
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.transport.ports.exposition import SharedRendering
 
 __all__ = ["ScrapeTargets", "node_targets"]
 

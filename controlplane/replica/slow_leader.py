@@ -22,10 +22,10 @@ from typing import Final, NamedTuple
 
 from prometheus_client import Counter
 
-from controlplane.base.capacity import slow_step_s
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.process import LOOP_STARVED_SECONDS
+from controlplane.base.host.capacity import slow_step_s
+from controlplane.base.processes.process import LOOP_STARVED_SECONDS
 from controlplane.raft.metrics import WAL_FSYNC_SECONDS
 from controlplane.raft.spacing import runnable_s
 from controlplane.raft.types import RaftHandle

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from controlplane.api.access.settings import AccessSettings
-from controlplane.base.process import Check
+from controlplane.base.processes.process import Check
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
 
 __all__ = ["StandIn"]

@@ -1,4 +1,4 @@
-"""Registers the endless gRPC streams in ``base.open_streams``. The resource API registers its own."""
+"""Registers the endless gRPC streams in ``api.open_streams``. The resource API registers its own."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import grpc
 
-from controlplane.base.open_streams import OpenStreams, StaleError, StreamKind
+from controlplane.api.open_streams import OpenStreams, StaleError, StreamKind
 from controlplane.etcd.calls import no_leader, requires_leader
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
 from controlplane.transport.handlers import WrappingInterceptor, respond

@@ -19,10 +19,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Protocol
 
-from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.timing.backoff import Backoff
 from controlplane.raft.metrics import DISK_FAILED, DISK_FAILURES
 
 _log = logging.getLogger("quarterdeck.supervision")
@@ -156,7 +156,9 @@ def health_port(listen: str, tls: Callable[[], ssl.SSLContext] | None = None) ->
 
     @asynccontextmanager
     async def serve(reason: Callable[[], str]) -> AsyncIterator[None]:
-        from controlplane.base.http import ObservabilityServer  # imported late, because few processes need it
+        from controlplane.transport.ports.http import (
+            ObservabilityServer,  # imported late, because few processes need it
+        )
 
         server = ObservabilityServer(listen, ready={"disk": reason}, tls=tls() if tls is not None else None)
         try:

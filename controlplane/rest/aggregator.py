@@ -24,13 +24,13 @@ from controlplane.api.destinations import Destinations, unavailable
 from controlplane.api.extension_servers import ExtensionServer
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
-from controlplane.base.https import bundle_context
-from controlplane.base.identity import ADMINS
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import MIB
+from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand
+from controlplane.base.security.https import bundle_context
+from controlplane.base.security.identity import ADMINS
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
 from controlplane.kube.users import UserInfo
 from controlplane.rest import bodies, parameters

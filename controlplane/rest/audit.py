@@ -26,11 +26,11 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.metrics import http_code
 from controlplane.api.request import Request
 from controlplane.api.service import request_of
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import ADMINS
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
+from controlplane.base.security.identity import ADMINS
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.errors import ApiError

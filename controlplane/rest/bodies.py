@@ -13,9 +13,9 @@ from controlplane.api.codec import load_json, message_class, read_inner
 from controlplane.api.registry import Kind, built_in, invalid
 from controlplane.api.request import Request
 from controlplane.api.request_warnings import RequestWarnings
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
-from controlplane.base.identity import IdentityKind
+from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.security.identity import IdentityKind
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.envelope import unpacked, unpacked_message
 from controlplane.kube.encoding.jsonpb import MessageReader

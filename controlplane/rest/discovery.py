@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
-from controlplane.base import process
+from controlplane.base.processes import process
 from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.rest import usage
 from controlplane.rest.extension_discovery import ExtensionApi, by_priority, version_order

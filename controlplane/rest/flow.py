@@ -17,14 +17,14 @@ from controlplane.api.flow.report import DUMP_PREFIX, DUMPS, dump
 from controlplane.api.request import Request
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.http import name_caller
-from controlplane.base.identity import ADMINS
 from controlplane.base.limits import UNREAD_S_MAX
-from controlplane.base.slow_readers import unsent_bytes, while_progressing
+from controlplane.base.security.identity import ADMINS
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.rest import parameters
 from controlplane.rest.parameters import REQUEST
+from controlplane.transport.ports.http import name_caller
+from controlplane.transport.ports.slow_readers import unsent_bytes, while_progressing
 
 __all__ = ["DUMP_PATHS", "HttpFlow"]
 

@@ -10,8 +10,8 @@ from aiohttp import web
 
 from controlplane.api.access.gate import Access
 from controlplane.api.access.token_keys import RS256
-from controlplane.base.http import json_response
 from controlplane.rest.parameters import REQUEST
+from controlplane.transport.ports.http import json_response
 
 __all__ = ["PATHS", "answer"]
 

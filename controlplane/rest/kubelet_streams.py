@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from controlplane.api.destinations import unavailable
 from controlplane.base.errors import Code
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput, ExecStart, ForwardInput, ForwardOutput
 from controlplane.rest.spdy import FrameReader, FrameWriter, PingFrame, RstStream, SpdyError, StreamData, SynReply

@@ -18,9 +18,9 @@ from multidict import CIMultiDict
 
 from controlplane.api.destinations import Destinations, unavailable
 from controlplane.base.errors import Code
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.formats.times import time_s
 from controlplane.base.limits import MIB
-from controlplane.base.times import time_s
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Node

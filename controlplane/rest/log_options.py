@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from controlplane.base.errors import Code
-from controlplane.base.times import parse_time
+from controlplane.base.formats.times import parse_time
 from controlplane.kube.errors import ErrorSubject, FieldCause, InvalidError, bad_request
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 from controlplane.rest.parameters import flag, integer

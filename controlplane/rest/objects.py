@@ -20,6 +20,7 @@ from aiohttp import web
 
 from controlplane.api.codec import as_answered, message_class, to_dict
 from controlplane.api.lifecycle import POD_PARTS, is_gone
+from controlplane.api.open_streams import LeavingError, StaleError
 from controlplane.api.registry import Kind, invalid
 from controlplane.api.request import ANY_VERSION, Request
 from controlplane.api.scale import scale_of
@@ -29,11 +30,9 @@ from controlplane.api.stored.objects import Stored
 from controlplane.api.stored.selectors import required_value
 from controlplane.api.stored.watching import parse_resource_version
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError, StoppedError
-from controlplane.base.http import json_response, send_away
 from controlplane.base.limits import MIB
-from controlplane.base.open_streams import LeavingError, StaleError
+from controlplane.base.loop.cooperative import CooperativeLoop
 from controlplane.kube.errors import (
     ApiError,
     ConflictError,
@@ -70,6 +69,7 @@ from controlplane.rest.relay import begin_response
 from controlplane.rest.tables import ObjectTexts, Pieces
 from controlplane.rest.watches import EventWriter
 from controlplane.transport.authorization import authorize
+from controlplane.transport.ports.http import json_response, send_away
 
 __all__ = ["ObjectApi", "warned"]
 

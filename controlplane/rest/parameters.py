@@ -14,7 +14,7 @@ from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.stored.selectors import required_value
 from controlplane.base.errors import Code
-from controlplane.base.options import parse_timeout_s
+from controlplane.base.processes.options import parse_timeout_s
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -24,8 +24,8 @@ from controlplane.api.destinations import Destinations
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.server import ApiServer
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.limits import MIB
+from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand
 from controlplane.rest.links import LinkRewriter
 from controlplane.rest.parameters import REQUEST, verb_of

@@ -22,7 +22,12 @@ from yarl import URL
 
 from controlplane.api.destinations import Destination, unavailable
 from controlplane.base.errors import Code
-from controlplane.base.http_forwarding import (
+from controlplane.base.host.low_ports import on_host
+from controlplane.base.security.https import connection_problem
+from controlplane.kube.errors import ApiError
+from controlplane.rest.audit import RECORD
+from controlplane.rest.parameters import REQUEST
+from controlplane.transport.ports.http_forwarding import (
     READ_BYTES,
     RawResponse,
     end_to_end,
@@ -31,12 +36,7 @@ from controlplane.base.http_forwarding import (
     take_connection,
     wants_upgrade,
 )
-from controlplane.base.https import connection_problem
-from controlplane.base.low_ports import on_host
-from controlplane.base.peer_watch import SENDS_MAX, PeerLostError, PeerWatch
-from controlplane.kube.errors import ApiError
-from controlplane.rest.audit import RECORD
-from controlplane.rest.parameters import REQUEST
+from controlplane.transport.ports.peer_watch import SENDS_MAX, PeerLostError, PeerWatch
 
 __all__ = [
     "HttpRelay",

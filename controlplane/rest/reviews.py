@@ -23,9 +23,9 @@ from controlplane.api.ownership.recording import FieldWriter, record_create
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
-from controlplane.base.identity import ADMINS
+from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.security.identity import ADMINS
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
 from controlplane.kube.encoding.unstructured import set_fields

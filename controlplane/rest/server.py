@@ -22,13 +22,12 @@ from controlplane.api.registry import BUILT_IN
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.service import SERVICE_NAMES, ResourceService
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.http import json_response
-from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import MIB
-from controlplane.base.long_steps import works_on
+from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.loop.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.kube.errors import (
     ApiError,
 )
@@ -54,6 +53,7 @@ from controlplane.rest.objects import ObjectApi, warned
 from controlplane.rest.parameters import REQUEST, RequestTarget, target_of
 from controlplane.rest.proxy import Proxy, proxy_target
 from controlplane.rest.request_metrics import code_after, count_request
+from controlplane.transport.ports.http import json_response
 from controlplane.transport.tls import DENIED, identity_in
 
 __all__ = ["Authenticate", "KubernetesApi"]

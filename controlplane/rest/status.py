@@ -10,8 +10,8 @@ from aiohttp import web
 from controlplane.api.metrics import http_code_of
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code
-from controlplane.base.http import json_response
 from controlplane.kube.errors import ApiError, ErrorSubject, FieldCause
+from controlplane.transport.ports.http import json_response
 
 __all__ = ["about", "failure", "invalid_patch", "no_such_method", "no_such_resource", "respond", "success"]
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from aiohttp import web
 
-from controlplane.base.http_forwarding import READ_BYTES, RawParser, RawResponse
+from controlplane.transport.ports.http_forwarding import READ_BYTES, RawParser, RawResponse
 
 __all__ = ["READ_BYTES", "SPDY", "RawParser", "RawResponse", "Upgraded", "offered_protocols"]
 

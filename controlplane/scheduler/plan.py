@@ -15,8 +15,8 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from controlplane.base.loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
-from controlplane.base.work_marks import WorkMarks
 from controlplane.kube.objects import queue_key
 from controlplane.kube.pod_moves import MOVES_TO
 from controlplane.kube.protections import demands_of

@@ -10,9 +10,9 @@ from __future__ import annotations
 import heapq
 from dataclasses import dataclass
 
-from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
+from controlplane.base.timing.backoff import doubled
 from controlplane.scheduler import metrics
 from controlplane.scheduler.plan import Candidate
 

@@ -37,7 +37,7 @@ from google.protobuf.message import DecodeError
 
 from controlplane.base.errors import Code, CorruptStateError, StatusError
 from controlplane.base.limits import AUTH_ROLES_MAX, AUTH_USERS_MAX, REQUEST_BYTES_MAX
-from controlplane.base.process import uncollected
+from controlplane.base.processes.process import uncollected
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin, RestoreProgress
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import DedupRecord, LeaseRecord, StageRecord, StateHeader

@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
+from controlplane.base.formats.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 
 _VARINT_BYTES_MAX: Final = 10

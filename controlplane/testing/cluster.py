@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
 
 from controlplane.base.clock import run_until_first
-from controlplane.base.directories import unmount_below
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_seconds
-from controlplane.base.system import linux_refusal
+from controlplane.base.files.directories import unmount_below
+from controlplane.base.host.system import linux_refusal
+from controlplane.base.processes.options import parse_seconds
 from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.guard import Guard, memory_folder

@@ -11,7 +11,7 @@ from types import ModuleType
 
 from prometheus_client import REGISTRY
 
-from controlplane.base.packages import NODE_PACKAGE, is_node_hidden
+from controlplane.base.processes.packages import NODE_PACKAGE, is_node_hidden
 from controlplane.testing.metrics import METRICS
 
 __all__ = ["load"]

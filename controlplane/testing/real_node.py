@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.packages import with_our_node
+from controlplane.base.processes.packages import with_our_node
 from controlplane.base.rand import SystemRand
 from controlplane.kube.objects import node_is_ready
 from controlplane.local import pods

@@ -11,10 +11,9 @@ from typing import Any, Final, cast
 from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
 from controlplane.api.nodes.running import AgentCalls
-from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
-from controlplane.base.listener import Listener, bind
+from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiError
@@ -25,6 +24,7 @@ from controlplane.replica.app import App
 from controlplane.replica.backend import EmbeddedBackend
 from controlplane.replica.config import ReplicaConfig
 from controlplane.testing.metrics import METRICS
+from controlplane.transport.ports.listener import Listener, bind
 
 __all__ = ["InProcessReplica", "InProcessReplicas"]
 

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from controlplane.api.columns import pod_status
 from controlplane.base.errors import StatusError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.client.interface import ApiClient
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_states import unready_containers

@@ -31,7 +31,7 @@ import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import Identity, IdentityKind
+from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.transport.handlers import WrappingInterceptor, respond
 from controlplane.transport.tls import DENIED, Reloader, caller_of
 

@@ -22,10 +22,10 @@ from typing import Any, Final
 import grpc
 from prometheus_client import Counter, Gauge
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import SLOW_REQUEST_S
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.plain_metrics import LabeledCounter, PlainHistogram, Series
 from controlplane.transport.error_texts import fitting_text, text_room
 from controlplane.transport.handlers import WrappingInterceptor, kind_of, respond

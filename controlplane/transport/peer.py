@@ -33,16 +33,15 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, ConfigError, StatusError, StoppedError
-from controlplane.base.identity import IdentityError
 from controlplane.base.limits import FRAME_BYTES_MAX
-from controlplane.base.listener import Listener
-from controlplane.base.options import split_address
-from controlplane.base.patience import Stopwatch, within
-from controlplane.base.process import version
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
+from controlplane.base.security.identity import IdentityError
+from controlplane.base.timing.backoff import Backoff
+from controlplane.base.timing.patience import Stopwatch, within
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import (
     CallRequest,
     CallResponse,
@@ -65,6 +64,7 @@ from controlplane.transport.peer_connection import (
     FrameError,
     PeerConnection,
 )
+from controlplane.transport.ports.listener import Listener
 from controlplane.transport.tls import Reloader, warn_if_open
 
 _log = logging.getLogger("quarterdeck.peer")

@@ -21,11 +21,11 @@ from typing import cast
 from google.protobuf.message import DecodeError
 from prometheus_client import Counter, Histogram
 
-from controlplane.base.encoding import check_record, varint
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.identity import Identity, IdentityError, IdentityKind
+from controlplane.base.formats.encoding import check_record, varint
 from controlplane.base.limits import FRAME_BYTES_MAX, PEER_QUEUE_BYTES_MAX
 from controlplane.base.plain_metrics import LabeledCounter, Series
+from controlplane.base.security.identity import Identity, IdentityError, IdentityKind
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import AppendEntries, Entry, Frame, RaftMessage
 from controlplane.transport.tls import identity_of
 

@@ -20,7 +20,7 @@ from grpc_reflection.v1alpha import reflection
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.releases import SAME_RELEASE
 from controlplane.transport.h2.server import H2Server
 from controlplane.transport.interceptors import StatusInterceptor

@@ -35,12 +35,12 @@ from prometheus_client import Counter, Gauge
 
 from controlplane.base.clock import Clock, SystemClock, next_tick
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.identity import Identity, IdentityError
-from controlplane.base.presence import is_file
-from controlplane.base.revocations import Revocations
+from controlplane.base.files.presence import is_file
+from controlplane.base.security.identity import Identity, IdentityError
+from controlplane.base.security.revocations import Revocations
 
 if TYPE_CHECKING:
-    from controlplane.base.pki import Certificate
+    from controlplane.base.security.pki import Certificate
 
 
 EXPIRY_SECONDS = Gauge(
@@ -163,7 +163,7 @@ def _context[C: ssl.SSLContext](context: C, files: TlsFiles, protocols: Sequence
 
 
 def _read_certificate(certificate: bytes) -> Certificate:
-    from controlplane.base.pki import read_certificate  # imported late, because only TLS needs cryptography
+    from controlplane.base.security.pki import read_certificate  # imported late, because only TLS needs cryptography
 
     return read_certificate(certificate)
 
@@ -186,13 +186,13 @@ def _authorities(files: TlsFiles) -> bytes:
 
 
 def _issuers(authorities: bytes, certificate: bytes) -> list[Certificate]:
-    from controlplane.base.pki import issuers_of
+    from controlplane.base.security.pki import issuers_of
 
     return issuers_of(authorities, certificate)
 
 
 def _issued(authorities: bytes, certificate: bytes) -> bool:
-    from controlplane.base.pki import issued_by
+    from controlplane.base.security.pki import issued_by
 
     return issued_by(authorities, certificate)
 

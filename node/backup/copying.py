@@ -23,11 +23,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base import subordinate_ids
-from controlplane.base.cancellation import despite_cancellation, keep_cancellation
 from controlplane.base.clock import Clock
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
+from controlplane.base.host import subordinate_ids
 from controlplane.base.limits import MIB
+from controlplane.base.loop.cancellation import despite_cancellation, keep_cancellation
 from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume
 from node.backup.processes import helper_process

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import subordinate_ids
-from controlplane.base.tether import tethered
+from controlplane.base.host import subordinate_ids
+from controlplane.base.processes.tether import tethered
 
 __all__ = ["VolumeScan", "dig_holes", "flush", "move", "repair_links", "scan"]
 

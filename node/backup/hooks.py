@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.json_limits import parse_json
-from controlplane.base.options import parse_duration_s
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.processes.options import parse_duration_s
 from controlplane.kube.backups import GROUP
 from controlplane.kube.objects import BACKUP_HOOK
 from controlplane.pb.k8s.core_v1_pb2 import Pod

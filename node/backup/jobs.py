@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
-from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
+from controlplane.base.host import subordinate_ids
 from controlplane.base.rand import Rand
-from controlplane.base.restic import Restic
 from controlplane.client import backup_upkeep
+from controlplane.client.restic.command import Restic
 from controlplane.kube.backups import JOB_WAITS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import (

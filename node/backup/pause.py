@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import Probe
 from node.kubelet.probes import ProbeResult, ProbeTarget, RealProber

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.files.presence import exists
 from controlplane.base.limits import MIB
-from controlplane.base.presence import exists
-from controlplane.base.restic import Restic, begin_step
+from controlplane.client.restic.command import Restic, begin_step
 from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume
 from node.backup import files

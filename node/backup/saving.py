@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.restic import Restic, ResticSnapshot
+from controlplane.client.restic.command import Restic, ResticSnapshot
 from controlplane.kube.backups import size_text
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveResult, SaveVolumes

@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.restic import Restic
-from controlplane.base.tether import tethered
+from controlplane.base.processes.tether import tethered
+from controlplane.client.restic.command import Restic
 
 __all__ = ["confined"]
 

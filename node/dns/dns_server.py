@@ -30,7 +30,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from node.dns import dns_message as dns
 from node.dns.cluster_names import DOMAIN, TTL_S, ClusterNames, ResolvedName, is_reverse_lookup, zone
 from node.dns.socket_handover import SocketHolder, leave_socket, take_socket

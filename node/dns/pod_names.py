@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.dns.cluster_names import DOMAIN
 from node.dns.dns_server import PORT

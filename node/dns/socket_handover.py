@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import socket_address
+from controlplane.base.files.directories import socket_address
 
 __all__ = ["SocketHolder", "leave_socket", "take_socket"]
 

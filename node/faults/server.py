@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.directories import socket_address
+from controlplane.base.files.directories import socket_address
 from node.dns.dns_server import DnsServer
 from node.faults.connections import ConnectionFault
 from node.faults.headless import relayed_record

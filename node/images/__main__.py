@@ -18,8 +18,8 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from controlplane.base.text import printable
-from controlplane.base.whole_writes import buffer_stdout
+from controlplane.base.files.whole_writes import buffer_stdout
+from controlplane.base.formats.text import printable
 from node.images.archive import BROKEN, Archive, ArchivedImage, ArchiveError, DiskRoom, open_archive
 
 #: Agents never remove images whose name begins with this. See ``node.runtime.cri.images``.

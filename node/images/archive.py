@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, cast
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from node.images.names import InvalidNameError, full_name, name_of_file, without_tag
 from node.images.platforms import best_first, can_run, platform_here, platform_of
 

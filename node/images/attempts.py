@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.timing.backoff import Backoff
 from node.runtime.base import ImageError, Tell
 
 __all__ = ["NotPulledError", "PullAttempts", "is_unanswered", "never_pulled", "tell_present"]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.names import HUB, repository_of
 

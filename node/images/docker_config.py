@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.json_limits import parse_json
-from controlplane.base.text import printable
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.formats.text import printable
 from controlplane.kube.encoding.config_file import nearest, read_settings
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.archive import get

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 import grpc
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiError, ObjectSource
 from controlplane.kube.objects import node_is_ready

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from controlplane.base.system import sync_directory, sync_to_disk
+from controlplane.base.host.system import sync_directory, sync_to_disk
 from node.images.archive import DIGEST, ArchivedImage, ArchiveError, DiskRoom, get, open_archive
 from node.images.names import without_tag
 from node.images.registry import MANIFEST_BYTES_MAX

@@ -30,8 +30,8 @@ from typing import Any, Final
 from yarl import URL
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.https import verifying_context
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
+from controlplane.base.security.https import verifying_context
 from controlplane.kube.encoding.config_file import Section, read_settings
 from node.images.archive import get
 from node.images.names import HUB

@@ -23,8 +23,8 @@ from yarl import URL
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.json_limits import parse_json
-from controlplane.base.text import printable
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.formats.text import printable
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.archive import get
 from node.images.challenges import parse_challenges

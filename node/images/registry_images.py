@@ -9,8 +9,8 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
+from controlplane.base.loop.cancellation import shielded
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.archive import ArchivedImage, ArchiveError
 from node.images.attempts import NotPulledError, PullAttempts, is_unanswered, never_pulled, tell_present

@@ -23,7 +23,7 @@ from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
 from node.images.archive import BROKEN, ArchiveError, DiskRoom, decompressed
 
 __all__ = ["make_volumes", "resolve_inside", "unpack"]

@@ -17,10 +17,10 @@ import click
 import uvloop
 
 from controlplane.base.clock import SystemClock, run_until_first
-from controlplane.base.failure_timings import PROGRESS_S
-from controlplane.base.process import LEVELS, setup_logging
+from controlplane.base.processes.process import LEVELS, setup_logging
+from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import SystemRand
-from controlplane.base.signals import STOP_S, on_signals
+from controlplane.base.timing.failure_timings import PROGRESS_S
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient

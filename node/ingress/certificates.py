@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.kernel import memfd_create
-from controlplane.base.pki import Authority
+from controlplane.base.host.kernel import memfd_create
+from controlplane.base.security.pki import Authority
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

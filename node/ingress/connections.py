@@ -18,10 +18,10 @@ from typing import Final
 
 from multidict import CIMultiDict, MultiMapping
 
-from controlplane.base.http_forwarding import READ_BYTES, options_of
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
+from controlplane.transport.ports.http_forwarding import READ_BYTES, options_of
 from node.proxy.balancer import Endpoint
 
 __all__ = ["AnswerHead", "BackendConnection", "BadAnswerError", "ConnectionPool", "has_clear_framing", "reset_on_close"]

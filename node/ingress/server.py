@@ -22,13 +22,10 @@ from aiohttp.http_parser import HttpRequestParserPy, RawRequestMessage
 from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.http_forwarding import READ_BYTES, wants_upgrade
-from controlplane.base.listener import Listener
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
-from controlplane.base.slow_readers import wait_until_sent
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
@@ -36,6 +33,9 @@ from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.transport.ports.http_forwarding import READ_BYTES, wants_upgrade
+from controlplane.transport.ports.listener import Listener
+from controlplane.transport.ports.slow_readers import wait_until_sent
 from controlplane.views.topics import Topic
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret

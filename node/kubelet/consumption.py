@@ -18,7 +18,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import disk_bytes, mounted_devices
+from controlplane.base.files.directories import disk_bytes, mounted_devices
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.pod_worker import PodWorker
 from node.layout import Layout

@@ -21,7 +21,7 @@ from typing import Any, Final
 import psutil
 
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.directories import disk_bytes, files_below, remove_tree
+from controlplane.base.files.directories import disk_bytes, files_below, remove_tree
 from controlplane.base.limits import MIB
 from node.kubelet.consumption import Consumption, has_ended
 from node.kubelet.pod_scope import Events

@@ -28,8 +28,8 @@ from grpc_health.v1 import health_pb2
 from yarl import URL
 
 from controlplane.base.clock import Clock
-from controlplane.base.low_ports import on_host
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
+from controlplane.base.host.low_ports import on_host
 from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.network.policy_gate import AGENT_SOURCE, NO_POLICIES, PolicyGate, bind_source
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Probe

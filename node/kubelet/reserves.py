@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, until_tick_s
+from controlplane.base.files.preallocation import preallocate
 from controlplane.base.limits import MIB
-from controlplane.base.preallocation import preallocate
 from node.kubelet.consumption import Consumption, has_ended, shared_volumes
 from node.kubelet.pod_worker import PodWorker
 from node.kubelet.pods import NodePods

@@ -17,7 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.patience import Patience, within
+from controlplane.base.timing.patience import Patience, within
 from controlplane.client.endpoints import EndpointPool
 from controlplane.transport.channel import Credentials
 from node.link.replica_build import why_replica_is_too_old

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from controlplane.base.lineage import LINEAGE_FILE
+from controlplane.base.agent_state.lineage import LINEAGE_FILE
 from node.layout import Layout, write_atomic
 
 __all__ = ["OwnLineage"]

@@ -11,7 +11,7 @@ from typing import Final
 
 import psutil
 
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.kube.agent_support import DECLARED_FEATURES
 from controlplane.kube.objects import SHUTTING_DOWN
 from controlplane.kube.protections import Protection, declared

@@ -9,7 +9,7 @@ The agent tries one replica after the other, with random pauses, so that the age
 connect at the same moment. If no replica is available, the agent tries forever, with pauses of at most a second.
 Meanwhile its pods keep running.
 
-All time limits follow ``base.patience``. In a large cluster, the replica extends the interval of heartbeats by a
+All time limits follow ``base.timing.patience``. In a large cluster, the replica extends the interval of heartbeats by a
 *slack*. The limits and all pauses then grow with that too. There, the handshakes of agents that look for a better
 replica would themselves slow down every replica. So an agent stays longer with a replica that has been slow before.
 
@@ -32,14 +32,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import grpc
 
-from controlplane.base import failure_timings
-from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.duplicates import DuplicateMachineError
-from controlplane.base.patience import Patience, Stopwatch, within
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
+from controlplane.base.timing import failure_timings
+from controlplane.base.timing.backoff import Backoff
+from controlplane.base.timing.patience import Patience, Stopwatch, within
 from controlplane.client.endpoints import PATIENT_CHANNEL_OPTIONS, EndpointPool
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,

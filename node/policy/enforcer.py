@@ -18,8 +18,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.kube.objects import queue_key
 from controlplane.network.allowances import Isolation
 from controlplane.network.commands import load_rules_async

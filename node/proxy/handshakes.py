@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from node.proxy.balancer import Endpoint
 
 __all__ = ["first_to_answer", "peek_hello"]

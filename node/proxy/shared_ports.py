@@ -24,7 +24,7 @@ from functools import cache, lru_cache
 from typing import Final
 from weakref import WeakValueDictionary
 
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.network import netlink
 from node.proxy.siblings import sockets_of_siblings
 from node.proxy.taken_ports import IP_FREEBIND, is_taken

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.kube.ingresses import HTTPS_PORT
 from controlplane.kube.load_balancers import is_on_nodes, node_addresses_of, source_ranges_of, why_refused

@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 from typing import Protocol, cast
 
 from controlplane.base.clock import Clock
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.kube.api_service import NAME, NAMESPACE
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from typing import cast
 
 from controlplane.base.clock import Clock
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Mapping
 
 from controlplane.base.clock import Clock
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ObjectSource
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_seconds
+from controlplane.base.processes.options import parse_seconds
 from controlplane.kube import pod_amounts
 from controlplane.kube.quantity import to_whole
 from controlplane.kube.tolerations import tolerates

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.base.backoff import doubled
+from controlplane.base.timing.backoff import doubled
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 
 __all__ = [

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import is_file
+from controlplane.base.files.presence import is_file
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import kernel
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.host import kernel
+from controlplane.base.loop.cancellation import keep_cancellation
 from node.runtime import control_groups, procs
 from node.runtime.base import STDERR, STDOUT, ContainerRuntimeError, ExecResult, ExecTimeoutError
 

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from controlplane.base.directories import put_link
-from controlplane.base.presence import exists
+from controlplane.base.files.directories import put_link
+from controlplane.base.files.presence import exists
 from node.layout import Layout
 from node.runtime.base import ContainerConfig, CreateError, Mount
 

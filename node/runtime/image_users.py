@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from controlplane.base import subordinate_ids
+from controlplane.base.host import subordinate_ids
 from node.images.container import ImageUser, declared_volumes, of_image, switched_user
 from node.images.store import Image
 from node.runtime.base import ContainerConfig

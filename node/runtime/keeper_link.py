@@ -24,8 +24,8 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from controlplane.base import kernel
-from controlplane.base.whole_writes import write_at
+from controlplane.base.files.whole_writes import write_at
+from controlplane.base.host import kernel
 from node.runtime import procs
 from node.runtime.keeper import EXIT_BYTES
 from node.runtime.mounts import memory_file, packed, python_environment

@@ -21,7 +21,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.whole_writes import write_at
+from controlplane.base.files.whole_writes import write_at
 
 __all__ = ["LogTimes", "time_text", "times_file"]
 

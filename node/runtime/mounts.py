@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import kernel, subordinate_ids, user_namespaces
+from controlplane.base.host import kernel, subordinate_ids, user_namespaces
 from node.runtime import procs
 from node.runtime.base import Mount
 from node.runtime.helper.spec import RECURSIVE, TERMINAL

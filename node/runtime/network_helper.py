@@ -26,7 +26,7 @@ Connections in both directions must pass the NetworkPolicies; see ``controlplane
 packets of the pod are dropped. A forbidden client is reset, because the host's kernel has already accepted it.
 
 The variable ``QD_LOW_PORTS`` has the lowest port that the agent may open, and the number that is added to lower ports
-on the host. See ``controlplane.base.low_ports``.
+on the host. See ``controlplane.base.host.low_ports``.
 
 The variable ``QD_SYSCTLS`` has the pod's sysctls as a JSON object.
 

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.runtime.base import ContainerInfo
 from node.runtime.logs import generations

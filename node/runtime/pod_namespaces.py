@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base import subordinate_ids
+from controlplane.base.host import subordinate_ids
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.runtime import procs
 from node.runtime.base import HOST_IMAGE, ContainerConfig, CreateError

@@ -26,11 +26,11 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from controlplane.base import kernel, user_namespaces
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.directories import remove_tree, unmount_below
-from controlplane.base.process import version
+from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.host import kernel, user_namespaces
+from controlplane.base.loop.cancellation import shielded
+from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
 from controlplane.kube.protections import Protection, demands_of
 from controlplane.pb.k8s.core_v1_pb2 import Container

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.base import kernel
+from controlplane.base.host import kernel
 
 __all__ = [
     "COMMAND_MARKER",

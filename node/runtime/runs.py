@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 from typing import Any
 
-from controlplane.base import kernel
+from controlplane.base.host import kernel
 from node.runtime import procs
 from node.runtime.base import ContainerConfig
 from node.runtime.execute import ProcessCommand

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import remove_tree, unmount_below
-from controlplane.base.memory_links import can_link_to_memory, leads_to_memory, link_to_memory
+from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.files.memory_links import can_link_to_memory, leads_to_memory, link_to_memory
 from node.runtime.helper import linux
 
 __all__ = ["SecretMemory", "can_mount_memory", "has_mounts_of", "is_in_memory", "is_lost"]

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ForwardInput, ForwardOutput, ForwardStart
 from node.kubelet.pod_worker import PodWorker

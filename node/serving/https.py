@@ -15,12 +15,12 @@ from typing import Final
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY
 
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.exposition import SharedRendering, metrics_text
-from controlplane.base.http import set_up_runner
+from controlplane.base.loop.cancellation import shielded
 from controlplane.client.reviews import ReviewError, Reviews, Subject
+from controlplane.transport.ports.exposition import SharedRendering, metrics_text
+from controlplane.transport.ports.http import set_up_runner
 from controlplane.transport.tls import auth_context_of, identity_in
 from node.serving.usage_paths import UsagePaths
 

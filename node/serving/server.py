@@ -17,8 +17,8 @@ import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.identity import Identity, IdentityKind
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
+from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.client.reviews import Reviews
 from controlplane.pb.quarterdeck.v1.api_pb2 import (
     ExecInput,

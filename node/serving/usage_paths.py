@@ -10,7 +10,7 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from controlplane.base.clock import Clock
-from controlplane.base.exposition import metrics_text
+from controlplane.transport.ports.exposition import metrics_text
 from node import metrics
 from node.exposition import TEXT_FORMAT
 from node.serving.resource_metrics import resource_metrics_of

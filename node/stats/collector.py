@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
+from controlplane.base.loop.cancellation import shielded
 from node.kubelet.consumption import has_ended
 from node.kubelet.pods import NodePods
 from node.kubelet.usage import UsageMeter

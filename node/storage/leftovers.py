@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from controlplane.base.directories import remove_tree, unmount_below
+from controlplane.base.files.directories import remove_tree, unmount_below
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
 from node.rules.restart import ephemeral_containers

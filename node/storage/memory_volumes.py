@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from controlplane.base.directories import unmount_below
+from controlplane.base.files.directories import unmount_below
 from controlplane.kube.pod_amounts import amounts, of_pod
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Volume
 from node.layout import Layout

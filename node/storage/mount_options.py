@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from node.layout import write_atomic
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import unmount_below
-from controlplane.base.tether import tethered
+from controlplane.base.files.directories import unmount_below
+from controlplane.base.processes.tether import tethered
 from node.layout import Layout
 
 __all__ = ["DISKS", "INERT", "NFS", "RAW_DEVICES", "MountPoints", "is_mount_point", "run_tool"]

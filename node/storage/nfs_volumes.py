@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import is_mounted
+from controlplane.base.files.directories import is_mounted
 from node.layout import Layout
 from node.rules.environment import ContainerConfigError
 from node.storage.mount_points import INERT, NFS, run_tool

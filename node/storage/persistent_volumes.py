@@ -17,11 +17,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import subordinate_ids
+from controlplane.base.agent_state.volume_notes import note_volume
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.directories import remove_tree
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.volume_notes import note_volume
+from controlplane.base.files.directories import remove_tree
+from controlplane.base.host import subordinate_ids
 from node.layout import Layout, UnsafeNameError
 
 __all__ = ["PersistentVolumes", "give_to_group"]

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from controlplane.base.clock import Clock
-from controlplane.base.times import time_s
+from controlplane.base.formats.times import time_s
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodCertificateProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -16,7 +16,7 @@ from typing import Final
 
 import psutil
 
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
 from node.storage.memory_volumes import is_in_memory

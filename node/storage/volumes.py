@@ -27,10 +27,10 @@ from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from controlplane.base import subordinate_ids
+from controlplane.base.agent_state.volume_notes import note_volume
 from controlplane.base.clock import Clock
-from controlplane.base.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
-from controlplane.base.volume_notes import note_volume
+from controlplane.base.files.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
+from controlplane.base.host import subordinate_ids
 from controlplane.client.interface import UnavailableError
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.node_kinds import HOST_IMAGE

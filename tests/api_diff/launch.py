@@ -19,8 +19,8 @@ from typing import Final
 
 import yaml
 
-from controlplane.base import identity
 from controlplane.base.errors import ConfigError
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from tests.api_diff.servers import Server, SetUpError
 from tests.api_diff.values import Object

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.local.pki import Pki
 from tests.api_diff.launch import own_servers

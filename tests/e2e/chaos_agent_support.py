@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from tests.e2e.support import QD, Qd, wait_until
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.identity import node
-from controlplane.base.pki import Authority
+from controlplane.base.security.identity import node
+from controlplane.base.security.pki import Authority
 from tests.conftest import find_program
 from tests.e2e.support import PATIENCE_S, wait_until
 from tests.ports import free_port

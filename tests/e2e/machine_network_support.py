@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.directories import unmount_below
+from controlplane.base.files.directories import unmount_below
 from controlplane.qd.local_cluster import containerd
 from controlplane.qd.local_cluster.containerd_image import find_busybox, write_archive
 from tests.conftest import not_run

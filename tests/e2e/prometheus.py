@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from controlplane.base.low_ports import on_host
+from controlplane.base.host.low_ports import on_host
 from controlplane.local.ports import free_port
 from tests.e2e.support import PATIENCE_S, REPOSITORY, WEB, Qd, wait_until
 

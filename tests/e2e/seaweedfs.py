@@ -11,7 +11,7 @@ from pathlib import Path
 import boto3
 from botocore.exceptions import BotoCoreError, ClientError
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from tests.e2e.support import PATIENCE_S, wait_until
 from tests.ports import free_port

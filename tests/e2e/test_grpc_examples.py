@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.client import GrpcClient
 from controlplane.client.etcd_client import Acknowledged, EtcdClient
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment

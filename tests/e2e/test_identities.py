@@ -15,8 +15,8 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from controlplane.base.identity import MEMBER_PREFIX
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.identity import MEMBER_PREFIX
+from controlplane.base.security.revocations import Revocations
 from tests.e2e.machine_procedures_support import (
     attempt,
     commands_of,

@@ -18,7 +18,7 @@ from urllib.request import ProxyHandler, build_opener
 import psutil
 import pytest
 
-from controlplane.base.low_ports import OFFSET
+from controlplane.base.host.low_ports import OFFSET
 from controlplane.qd.local_cluster.containerd_image import find_busybox
 from tests.conftest import not_run
 from tests.e2e.images_support import PrivateRegistry

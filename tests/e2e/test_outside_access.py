@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import node
-from controlplane.base.pki import Authority
+from controlplane.base.security.identity import node
+from controlplane.base.security.pki import Authority
 from controlplane.qd.machine.settings import PORT
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import WEB, wait_until

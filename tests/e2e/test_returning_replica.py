@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from tests.e2e.support import PATIENCE_S
 from tools.bench.apiserver import of_replicas, working
 from tools.bench.peers import OURS, started

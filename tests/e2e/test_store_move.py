@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.interface import AlreadyExistsError, ApiError, UnavailableError

@@ -16,8 +16,8 @@ import grpc
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import member, node, user
-from controlplane.base.pki import Authority, read_certificate
+from controlplane.base.security.identity import member, node, user
+from controlplane.base.security.pki import Authority, read_certificate
 from controlplane.local.pki import Pki
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import node_pb2

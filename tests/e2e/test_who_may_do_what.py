@@ -20,7 +20,7 @@ import grpc
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.qd.machine.tokens import JoinToken, authority_digest
 from controlplane.transport.channel import new_channel

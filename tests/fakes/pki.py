@@ -6,8 +6,8 @@ import dataclasses
 from pathlib import Path
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import ADMINS, Identity, user
-from controlplane.base.pki import Authority, KeyPair
+from controlplane.base.security.identity import ADMINS, Identity, user
+from controlplane.base.security.pki import Authority, KeyPair
 from controlplane.transport.tls import TlsFiles
 
 __all__ = ["TestPki"]

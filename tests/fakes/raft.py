@@ -12,8 +12,8 @@ import dataclasses
 from collections import deque
 from collections.abc import AsyncIterator
 
-from controlplane.base.encoding import BATCH_FORMAT_VERSION
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
 from controlplane.raft.types import (
     AddMember,

@@ -7,10 +7,10 @@ import asyncio
 from aiohttp import web
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.http import _server_log
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.connection import Connection
 from controlplane.transport.h2.server import H2Server
+from controlplane.transport.ports.http import _server_log
 from controlplane.transport.server import ServerOptions
 from tests.fuzz.support import CUT, NullTransport, h2_pieces, on_loop
 from tests.unit.transport.h2.opening_support import http

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
 from node.images.archive import ArchiveError, DiskRoom
 from node.images.unpack import unpack
 from tests.fuzz.support import CUT

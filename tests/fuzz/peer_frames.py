@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.base.encoding import record_of
+from controlplane.base.formats.encoding import record_of
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame
 from controlplane.transport.peer_connection import PeerConnection
 from tests.fuzz.support import CUT, NullTransport, on_loop

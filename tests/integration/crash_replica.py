@@ -13,8 +13,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from controlplane.base import failpoints
-from controlplane.base.process import setup_logging
+from controlplane.base.processes import failpoints
+from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Reply

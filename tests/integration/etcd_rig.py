@@ -11,7 +11,6 @@ from pathlib import Path
 
 import grpc
 
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SystemRand
 from controlplane.etcd.auth import Passwords
 from controlplane.etcd.kv import LocalKV
@@ -19,6 +18,7 @@ from controlplane.etcd.service import SERVICE_NAMES, add_services
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.store.store import Store
 from controlplane.transport.channel import new_channel
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.server import HealthService, add_reflection, listen, new_server
 from tests.conftest import find_program
 from tests.fakes.raft import FakeRaft

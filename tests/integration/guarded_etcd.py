@@ -6,9 +6,9 @@ import subprocess
 from contextlib import asynccontextmanager, contextmanager
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import member
-from controlplane.base.pki import Authority
 from controlplane.base.rand import SystemRand
+from controlplane.base.security.identity import member
+from controlplane.base.security.pki import Authority
 from controlplane.external.config import StoreConfig
 from controlplane.external.connection import EtcdConnection
 from controlplane.external.kv import RemoteKV

@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import member
-from controlplane.base.pki import Authority
+from controlplane.base.security.identity import member
+from controlplane.base.security.pki import Authority
 from controlplane.replica.moving.saved import load_store, save_access
 from tests.e2e.support import QD
 from tests.integration.guarded_etcd import PASSWORD, guarded_etcd

@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from controlplane.base.regex import Regex, RegexError
 from controlplane.kube.encoding.column_path import ColumnPath
 from controlplane.kube.encoding.json_path import JsonPathError
+from controlplane.kube.regex import Regex, RegexError
 from tests.go_programs import built
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("go", "golang-go")]

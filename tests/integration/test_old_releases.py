@@ -15,7 +15,7 @@ import pytest
 from chaos import releases
 from chaos.cluster.observe import processes_of_pods
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.base.releases import PREVIOUS, RELEASES, WAY_FORWARD
 from controlplane.client import GrpcClient
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod

@@ -10,7 +10,8 @@ from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.flow import control, queues
 from controlplane.api.stored import conversion, shared_watches, versions
-from controlplane.base import byte_limited_cache, http, limits, paced_port, revocations
+from controlplane.base import byte_limited_cache, limits
+from controlplane.base.security import revocations
 from controlplane.controllers import bulk_writes, pacing
 from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
@@ -27,6 +28,7 @@ from controlplane.rest import forward as rest_forward
 from controlplane.store import txn
 from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares
+from controlplane.transport.ports import http, paced_port
 from controlplane.transport.server import ServerOptions
 from controlplane.views import pod_objects, topics
 from controlplane.views import policies as view_policies

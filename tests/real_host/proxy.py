@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 
 #: systemd must not expand the dollar sign.
 PASSWORD = "pass$word"

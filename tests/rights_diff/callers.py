@@ -8,7 +8,7 @@ from typing import Final
 
 import yaml
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from tests.api_diff.servers import Server, SetUpError
 from tests.api_diff.values import Object

@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.api.access.default_roles import DEFAULTS, ON_CALL
 from controlplane.api.rules.rbac import Binding, RbacPolicy, RbacRole, parse_binding, parse_role
-from controlplane.base.identity import USERS
+from controlplane.base.security.identity import USERS
 from controlplane.envtest.first_objects import _roles_and_bindings
 from controlplane.kube.users import UserInfo
 

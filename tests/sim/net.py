@@ -102,7 +102,7 @@ class _End(asyncio.Transport):
 
 
 class SimPort:
-    """Replaces ``base.listener.Listener`` on the simulated network."""
+    """Replaces ``transport.ports.listener.Listener`` on the simulated network."""
 
     def __init__(self, name: str, factory: Callable[[], Any], context: None, **options: Any) -> None:
         self._factory = factory

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.base.errors import CorruptStateError, RemovedError, StorageError
-from controlplane.base.long_steps import LONG_S
-from controlplane.base.options import Retention
+from controlplane.base.loop.long_steps import LONG_S
+from controlplane.base.processes.options import Retention
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.calls import Caller, LeaderGuard
 from controlplane.etcd.compaction import AutoCompactor

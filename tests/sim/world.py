@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from controlplane.base.options import Retention
+from controlplane.base.processes.options import Retention
 from controlplane.base.rand import SeededRand
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.types import Member, RaftRole

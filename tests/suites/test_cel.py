@@ -18,7 +18,7 @@ from google.protobuf import descriptor_pb2, message_factory
 from controlplane.api.cel.program import STEPS_MAX, CelError, EvaluationError, compile_expression
 from controlplane.api.cel.syntax import Uint
 from controlplane.api.cel.types import DYN, TypeOf
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 from tests.go_programs import built, module_folder
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("go", "golang-go")]

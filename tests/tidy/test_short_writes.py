@@ -1,4 +1,4 @@
-"""No code ignores the count of a write that the kernel may cut short. See ``controlplane.base.whole_writes``."""
+"""No code ignores the count of a write that the kernel may cut short. See ``controlplane.base.files.whole_writes``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HARMLESS = {
     "chaos/faults/small_disk.py": "it writes until the disk is full",
     "chaos/run/watchdog.py": "one byte",
     "chaos/workload/stateful_pod.py": "an append must be one call, because other pods append too",
-    "controlplane/base/key_loading.py": "OpenSSL refuses a pair whose key is cut off",
+    "controlplane/base/security/key_loading.py": "OpenSSL refuses a pair whose key is cut off",
     "controlplane/qd/doctor/system.py": "the content is never read",
     "node/disk_check.py": "the content does not matter",
     "node/runtime/helper/main.py": "a process ID or a last message, to a pipe or as one packet",

@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.encoding import varint
-from controlplane.base.identity import member, node
-from controlplane.base.process import setup_logging
+from controlplane.base.formats.encoding import varint
+from controlplane.base.processes.process import setup_logging
+from controlplane.base.security.identity import member, node
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.config import MemberConfig
 from controlplane.replica.app import App

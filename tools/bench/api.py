@@ -18,7 +18,7 @@ from typing import Final
 
 from chaos.flood.http1 import Http1Client, connect
 from chaos.flood.kube import kube_client
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.transport.tls import client_context
 from tools.bench.apiserver import ApiFront, kube_apiserver, of_replicas, serving, working
 from tools.bench.context import BenchContext

@@ -23,8 +23,8 @@ import psutil
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from controlplane.base import identity
 from controlplane.base.errors import ConfigError
+from controlplane.base.security import identity
 from controlplane.qd.local_cluster import etcd
 from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save
 from controlplane.transport.tls import TlsFiles, client_context

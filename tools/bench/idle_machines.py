@@ -20,7 +20,7 @@ import psutil
 
 from chaos.cluster.kubelet_machine import KubeletMachine, remove_cgroup
 from chaos.cluster.machines import PATIENCE_S, Machines, machines_on
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.qd.local_cluster import etcd
 from controlplane.qd.local_cluster.containerd_image import IMAGE, find_busybox, write_archive

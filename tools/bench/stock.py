@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.qd.local_cluster import etcd
 from controlplane.transport.tls import client_context
 from tools.bench.apiserver import (

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from chaos.cluster.cluster import run_in_thread
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 
 __all__ = ["WatchReaders"]
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import psutil
 
-from controlplane.base.directories import unmount_below
+from controlplane.base.files.directories import unmount_below
 from tools.harness.waiting import PATIENCE_S, HarnessError, until
 
 __all__ = ["DrillSite", "expect"]

@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from chaos.tracebacks import LogReader
-from controlplane.base import stderr_copy
+from controlplane.base.processes import stderr_copy
 
 __all__ = ["collected_logs"]
 

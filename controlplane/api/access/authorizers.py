@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.access.node_access import why_not_for_agent
 from controlplane.api.access.node_authorizer import NodeAuthorizer, node_of
 from controlplane.api.access.permissions import Permissions
-from controlplane.base.identity import ADMINS, MEMBERS, Identity
+from controlplane.base.security.identity import ADMINS, MEMBERS, Identity
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.users import Attributes, UserInfo
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Self
 
-from controlplane.base.revocations import Revocations
-from controlplane.base.times import parse_time
+from controlplane.base.formats.times import parse_time
+from controlplane.base.security.revocations import Revocations
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Secret

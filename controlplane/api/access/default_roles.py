@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.registry import BUILT_IN
 from controlplane.api.rules.rbac import GROUP
-from controlplane.base.identity import ADMINS
+from controlplane.base.security.identity import ADMINS
 from controlplane.kube import backups
 from controlplane.kube.users import AUTHENTICATED
 

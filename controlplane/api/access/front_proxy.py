@@ -17,9 +17,9 @@ from urllib.parse import quote
 
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.clock import Clock
-from controlplane.base.identity import user
-from controlplane.base.key_loading import load_key_pair
-from controlplane.base.pki import CA_DAYS, Authority
+from controlplane.base.security.identity import user
+from controlplane.base.security.key_loading import load_key_pair
+from controlplane.base.security.pki import CA_DAYS, Authority
 from controlplane.kube.users import UserInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.store.kv import KVStore

@@ -30,7 +30,7 @@ from controlplane.api.rules.rbac import GROUP, RbacPolicy, Rule, parse_binding, 
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.identity import ADMINS, Identity, IdentityKind
+from controlplane.base.security.identity import ADMINS, Identity, IdentityKind
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.encoding.originals import without_metadata
 from controlplane.kube.encoding.unstructured import fields_of

@@ -23,7 +23,7 @@ from typing import Any, Final
 from controlplane.api.access.ingress_secrets import why_not_for_ingress
 from controlplane.api.access.node_certificates import is_certificate_request, why_not_requested
 from controlplane.api.access.pod_peers import reads_peers
-from controlplane.base.identity import Identity, IdentityKind
+from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import NotFoundError

@@ -15,7 +15,7 @@ from controlplane.api.kind import Kind
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.base.identity import NODE_PREFIX, NODES
+from controlplane.base.security.identity import NODE_PREFIX, NODES
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes, UserInfo

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from controlplane.api.access.node_access import why_no_mirror
 from controlplane.api.kind import Kind
-from controlplane.base.identity import NODE_PREFIX
+from controlplane.base.security.identity import NODE_PREFIX
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
@@ -86,7 +86,7 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
 
 def _why_not_signing_request(node: str, new: CertificateSigningRequest) -> str:
     """An approver who overlooks the subject would give the node the identity of another one."""
-    from controlplane.base.pki import SigningRequest  # a slow import, which a starting replica defers
+    from controlplane.base.security.pki import SigningRequest  # a slow import, which a starting replica defers
 
     if new.spec.signerName not in _KUBELET_SIGNERS:
         return ""

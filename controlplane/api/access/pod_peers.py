@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.kube.network_policies import policy_part_of
 from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, ListResponse, WatchEvent, WatchRequest

@@ -5,7 +5,7 @@ only HMAC-SHA256 (HS256), so that algorithm signs until every replica supports R
 period of 30 days has its own HMAC key, which is removed when all its tokens have expired.
 
 The first request that needs a key creates it. Deleting the keys below ``/quarterdeck/token-keys/`` invalidates all
-tokens, but a restore brings the keys back. So the store also has their generation (``base.revocations``), and a replica
+tokens, but a restore brings the keys back. So the store also has their generation (``base.security.revocations``), and a replica
 deletes the keys of a revoked generation before it uses any key.
 """
 
@@ -27,7 +27,7 @@ from controlplane.api.stored.encryption_at_rest import is_sealed
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import SIGNING_KEYS, Revocations
+from controlplane.base.security.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.keyspace import prefix_end

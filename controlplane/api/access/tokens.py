@@ -20,7 +20,7 @@ from controlplane.api.request import Request
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.errors import ApiError, ConflictError, ErrorSubject, bad_request
 from controlplane.kube.names import check_path_segment

@@ -20,11 +20,11 @@ from controlplane.api.patches.apply_configuration import with_configuration
 from controlplane.api.patches.json_patch import FailedTestError, json_patch
 from controlplane.api.registry import Kind
 from controlplane.api.request import Request
-from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
-from controlplane.base.regex import Steps
+from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.errors import ApiError, FieldCause
+from controlplane.kube.regex import Steps
 
 if TYPE_CHECKING:
     from controlplane.api.extensions.admission_policy import MutatingPolicy, Mutation

@@ -22,8 +22,8 @@ from controlplane.api.rules.rbac import parse_binding
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.errors import Code
-from controlplane.base.identity import ADMINS, MEMBERS
-from controlplane.base.sharing import OWNER_ONLY_LABEL, OWNERS_PROGRAMS, Sharing
+from controlplane.base.security.identity import ADMINS, MEMBERS
+from controlplane.base.security.sharing import OWNER_ONLY_LABEL, OWNERS_PROGRAMS, Sharing
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import UserInfo, service_account

@@ -31,8 +31,8 @@ from controlplane.api.request import Request
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import SystemClock
-from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
+from controlplane.base.loop.cooperative import CooperativeLoop
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import BACKUP_HOOK, MIRROR_ANNOTATION

@@ -32,9 +32,9 @@ from controlplane.api.request import Request
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.errors import Code
-from controlplane.base.regex import Steps
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, FieldCause
+from controlplane.kube.regex import Steps
 from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -21,15 +21,15 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from controlplane.api.destinations import ready_endpoints
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
-from controlplane.base.https import bundle_context, connection_problem
+from controlplane.base.host.low_ports import on_host
 from controlplane.base.limits import MIB
-from controlplane.base.low_ports import on_host
-from controlplane.base.peer_watch import SENDS_MAX, PeerLostError, PeerWatch
 from controlplane.base.rand import Rand
+from controlplane.base.security.https import bundle_context, connection_problem
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.transport.ports.peer_watch import SENDS_MAX, PeerLostError, PeerWatch
 
 __all__ = ["ANSWER_BYTES_MAX", "WebhookCalls"]
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.cel.functions import Functions
 from controlplane.api.cel.types import EvaluationError, Type
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 from controlplane.kube.users import Attributes, UserInfo, service_account, user_name, user_named
 
 __all__ = ["AUTHORIZER", "AUTHORIZER_TYPES", "AuthorizerCheck", "Judge", "Why", "with_answers"]

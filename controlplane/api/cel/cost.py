@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from controlplane.api.cel import syntax
 from controlplane.api.cel.schemas import Node, spelled
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 
 __all__ = ["estimated_cost", "occurrences_max"]
 

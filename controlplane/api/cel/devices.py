@@ -6,7 +6,7 @@ from typing import Final
 
 from controlplane.api.cel.program import CelError, compile_expression
 from controlplane.api.cel.types import BOOL, DYN, STRING, ObjectType, Type, map_of
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 
 __all__ = ["check_selector"]
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from controlplane.api.cel.types import EvaluationError, Type, classes_of, signature
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 
 __all__ = [
     "CHARS_A_STEP",

@@ -24,10 +24,10 @@ from controlplane.api.cel.types import (
     StringFormat,
     Url,
 )
-from controlplane.base.regex import Steps
 from controlplane.kube import names
 from controlplane.kube.encoding.formats import has_format
 from controlplane.kube.quantity import QuantityError, to_nano
+from controlplane.kube.regex import Steps
 
 __all__ = ["KUBERNETES"]
 

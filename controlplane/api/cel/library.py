@@ -25,7 +25,7 @@ from controlplane.api.cel.types import (
     Url,
     type_name,
 )
-from controlplane.base.regex import Regex, RegexError, Steps, regex
+from controlplane.kube.regex import Regex, RegexError, Steps, regex
 
 __all__ = ["LIBRARY", "is_regex", "sorted_by"]
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from controlplane.api.cel.functions import spend_chars
 from controlplane.api.cel.types import DYN, STRING, Duration, EvaluationError, Timestamp, Type, type_name
-from controlplane.base.regex import Steps
 from controlplane.kube.encoding.documents import DEPTH_MAX
+from controlplane.kube.regex import Steps
 
 __all__ = ["JSON_PATCH", "OBJECT", "ConstructedObject", "as_json", "field_type", "is_constructible"]
 

@@ -24,8 +24,8 @@ from controlplane.api.cel.types import (
     type_name,
     whole,
 )
-from controlplane.base.regex import Steps
-from controlplane.base.times import duration_ns, parse_time
+from controlplane.base.formats.times import duration_ns, parse_time
+from controlplane.kube.regex import Steps
 
 __all__ = [
     "NANO",

@@ -5,7 +5,7 @@ An expression is compiled once and evaluated many times.
     rule = compile_expression("self.low <= self.high", {"self": DYN}, BOOL)
     rule.evaluate({"self": {"low": 1, "high": 2}}, Steps(STEPS_MAX))
 
-The cost of an evaluation is limited in steps (``base.regex``). Otherwise a user who may create definitions could write
+The cost of an evaluation is limited in steps (``kube.regex``). Otherwise a user who may create definitions could write
 ``self.all(a, self.all(b, ...))``, and the replica could not answer other requests in the meantime. This is why no
 library is used; see ``docs/internals/dependencies.md``.
 
@@ -81,7 +81,7 @@ from controlplane.api.cel.types import (
     map_of,
     type_name,
 )
-from controlplane.base.regex import Steps, TooManyStepsError
+from controlplane.kube.regex import Steps, TooManyStepsError
 
 __all__ = ["STEPS_MAX", "CelError", "EvaluationError", "Program", "TooManyStepsError", "compile_expression"]
 

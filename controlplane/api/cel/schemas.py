@@ -30,7 +30,7 @@ from controlplane.api.cel.types import (
     list_of,
     map_of,
 )
-from controlplane.base.times import schema_duration_ns
+from controlplane.base.formats.times import schema_duration_ns
 from controlplane.kube.encoding.schema import Schema
 
 __all__ = ["Convert", "Node", "conversion_of", "type_in_policy", "type_of"]

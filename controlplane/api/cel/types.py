@@ -16,7 +16,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Any, Final
 
 from controlplane.api.cel.syntax import INT_MAX, INT_MIN, Uint
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 
 __all__ = [
     "BOOL",

@@ -18,9 +18,9 @@ from controlplane.api.cel.program import CelError, EvaluationError, Program, Too
 from controlplane.api.cel.schemas import type_in_policy, type_of
 from controlplane.api.cel.types import BOOL, DYN, NULL, STRING, ObjectType, Type, list_of
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
-from controlplane.base.regex import Steps
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.regex import Steps
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
     ExpressionWarning,
     MatchCondition,

@@ -34,12 +34,12 @@ from controlplane.api.cel.types import (
     Optional,
     Type,
 )
-from controlplane.base.cooperative import let_others_run
-from controlplane.base.regex import Steps
+from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.encoding.structural import WHOLE
 from controlplane.kube.errors import FieldCause
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.regex import Steps
 
 __all__ = ["Rules", "judge_default", "judge_expressions", "judge_words", "rules_of"]
 

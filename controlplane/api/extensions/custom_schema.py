@@ -15,13 +15,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from controlplane.api.extensions.custom_objects import validate_embedded
-from controlplane.base.cooperative import let_others_run
-from controlplane.base.regex import RegexError, Steps, TooManyStepsError, regex
+from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.formats import is_known_format
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.structural import unknown_fields, violations
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.regex import RegexError, Steps, TooManyStepsError, regex
 
 __all__ = ["check_custom_schema", "schema_warnings", "schemas_in"]
 
@@ -51,7 +51,7 @@ _NOT_WITH_STATUS: Final = frozenset(
 _EITHER: Final = [{"type": "integer"}, {"type": "string"}]
 _HEAD: Final = {"apiVersion": "string", "kind": "string", "metadata": "object"}
 _ROOT: Final = "at the root"
-#: Budget for the patterns, rules and defaults of a schema, in the steps of ``base.regex``. The cost of all other checks
+#: Budget for the patterns, rules and defaults of a schema, in the steps of ``kube.regex``. The cost of all other checks
 #: depends only on the size of the schema, which the size limit for requests bounds.
 _STEPS_MAX: Final = 400_000
 #: Kubernetes' limits for the estimated cost of one expression, and of all expressions of a schema.

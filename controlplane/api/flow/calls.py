@@ -11,7 +11,7 @@ from typing import Any, Final
 from controlplane.api.flow.control import FlowControl, OverloadedError
 from controlplane.api.flow.queues import RequestClass, Ticket
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import Identity
+from controlplane.base.security.identity import Identity
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.transport.handlers import respond

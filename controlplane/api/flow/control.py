@@ -32,11 +32,11 @@ from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Tick
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.gaps import Gap
-from controlplane.base.identity import NODES
 from controlplane.base.limits import MIB
+from controlplane.base.loop.gaps import Gap
 from controlplane.base.rand import Rand
-from controlplane.base.rate import TokenBucket
+from controlplane.base.security.identity import NODES
+from controlplane.base.timing.rate import TokenBucket
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import Attributes, UserInfo
 

@@ -13,7 +13,7 @@ import grpc
 
 from controlplane.api.flow.calls import AdmittedMethod
 from controlplane.api.flow.control import FlowControl
-from controlplane.base.identity import Identity
+from controlplane.base.security.identity import Identity
 from controlplane.kube.users import UserInfo
 from controlplane.transport.handlers import WrappingInterceptor
 

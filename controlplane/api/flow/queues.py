@@ -15,7 +15,7 @@ from typing import Final
 from controlplane.api.flow.metrics import SchemaMetrics
 from controlplane.api.flow.schemas import LevelLimits
 from controlplane.base.limits import MIB
-from controlplane.base.rate import TokenBucket
+from controlplane.base.timing.rate import TokenBucket
 
 __all__ = ["LIST_COPIES", "Flow", "PriorityLevel", "RequestClass", "Ticket"]
 

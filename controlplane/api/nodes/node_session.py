@@ -21,7 +21,7 @@ from controlplane.api.nodes.node_registration import has_unapplied_capacity, lab
 from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import NotFoundError, UnavailableError
 from controlplane.kube.objects import STOPPED_ANNOTATION

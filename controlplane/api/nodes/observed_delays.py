@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
-from controlplane.base.patience import Patience
+from controlplane.base.timing.patience import Patience
 
 __all__ = ["NEGLIGIBLE_S", "ObservedDelays"]
 

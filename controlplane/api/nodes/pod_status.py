@@ -18,11 +18,11 @@ from typing import Final
 from controlplane.api.access.node_restriction import device_claims
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
-from controlplane.base.backoff import Backoff
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.identity import NODE_PREFIX, NODES
+from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.security.identity import NODE_PREFIX, NODES
+from controlplane.base.timing.backoff import Backoff
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import (
     ApiError,

@@ -16,7 +16,7 @@ from controlplane.api.nodes import metrics_sessions as metrics
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first, until_tick_s, wait_event
 from controlplane.base.errors import StatusError
-from controlplane.base.patience import Patience, Stopwatch
+from controlplane.base.timing.patience import Patience, Stopwatch
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 from controlplane.pb.quarterdeck.v1.node_pb2 import HeartbeatAck
 

@@ -17,7 +17,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.api.nodes.observed_delays import NEGLIGIBLE_S, ObservedDelays
-from controlplane.base.failure_timings import KUBELET_LEASE_S, NODE_DEAD_AFTER_S, NODE_HEARTBEAT_S, NODE_SUSPECT_S
+from controlplane.base.timing.failure_timings import (
+    KUBELET_LEASE_S,
+    NODE_DEAD_AFTER_S,
+    NODE_HEARTBEAT_S,
+    NODE_SUSPECT_S,
+)
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 
 __all__ = ["NodeContact", "SessionTable"]

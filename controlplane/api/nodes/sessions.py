@@ -43,14 +43,14 @@ from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.api.nodes.reporter import SESSIONS_CHANNEL, SessionReporter
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.api.replica_group import ReplicaGroup
-from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
-from controlplane.base.identity import Identity
-from controlplane.base.patience import Stopwatch
+from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.identity import Identity
+from controlplane.base.security.revocations import Revocations
+from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.timing.patience import Stopwatch
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError
 from controlplane.kube.node_kinds import why_agent_is_too_old

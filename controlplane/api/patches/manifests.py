@@ -18,7 +18,7 @@ from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
 from controlplane.api.patches.patch import three_way_merge
 from controlplane.api.registry import Kind
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import ANNOTATIONS_BYTES_MAX
 from controlplane.kube.errors import bad_request
 

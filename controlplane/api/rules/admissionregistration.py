@@ -8,10 +8,10 @@ from typing import Final
 
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
 from controlplane.api.rules.webhook_clients import validate_review_versions, validate_service, validate_url
-from controlplane.base.regex import Steps
 from controlplane.kube.encoding.presence import set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_service, check_name_subdomain, check_path_segment
+from controlplane.kube.regex import Steps
 from controlplane.kube.validation import validate_conditions, validate_label_selector
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
     MatchCondition,

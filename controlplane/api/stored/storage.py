@@ -22,10 +22,10 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.api.registry import Kind
-from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code, QuarterdeckError
-from controlplane.base.json_limits import STORED_DEPTH_MAX, parse_json
-from controlplane.base.text import printable
+from controlplane.base.formats.encoding import LENGTH_BITS, read_varint, varint
+from controlplane.base.formats.json_limits import STORED_DEPTH_MAX, parse_json
+from controlplane.base.formats.text import printable
 from controlplane.kube.encoding.unstructured import from_stored, to_stored
 from controlplane.kube.encoding.utf8 import is_utf8, parse_utf8
 from controlplane.kube.errors import ApiError, InvalidError, UnreadableError

@@ -19,7 +19,7 @@ from controlplane.api.registry import Kind
 from controlplane.api.stored import storage, versions
 from controlplane.api.stored.versions import Stored
 from controlplane.base.errors import Code
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.kube.errors import ErrorSubject, FieldCause, UnavailableError, UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 

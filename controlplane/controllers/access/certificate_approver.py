@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from controlplane.api.signing_requests import APPROVAL
-from controlplane.base.identity import NODE_PREFIX
-from controlplane.base.pki import SigningRequest
+from controlplane.base.security.identity import NODE_PREFIX
+from controlplane.base.security.pki import SigningRequest
 from controlplane.controllers.access.certificate_signer import KUBELET_SIGNER, REQUESTS, checked_request
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.conditions import conditions_of

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import LEAF_DAYS, Authority
+from controlplane.base.security.pki import LEAF_DAYS, Authority
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.conditions import conditions_of, true_conditions
 from controlplane.kube.encoding.unstructured import fields_of, set_fields

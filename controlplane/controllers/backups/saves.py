@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.restic import INSTALL_HINT
+from controlplane.client.restic.command import INSTALL_HINT
 from controlplane.controllers.backups.agents import AgentJob
 from controlplane.controllers.backups.backups_decide import workloads_of
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup

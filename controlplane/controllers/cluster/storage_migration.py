@@ -21,7 +21,7 @@ from typing import Any, Final
 from controlplane.api import registry
 from controlplane.api.stored.listing import token_at_newest
 from controlplane.base.errors import Code
-from controlplane.base.times import time_s
+from controlplane.base.formats.times import time_s
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.conditions import conditions_of, true_conditions

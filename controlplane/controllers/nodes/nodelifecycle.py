@@ -21,8 +21,8 @@ from typing import Final
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import until_tick_s
-from controlplane.base.cooperative import Parts, run_cooperatively
-from controlplane.base.rate import TokenBucket
+from controlplane.base.loop.cooperative import Parts, run_cooperatively
+from controlplane.base.timing.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE

@@ -58,9 +58,9 @@ from typing import Final
 from controlplane.api.lifecycle import has_ordinal
 from controlplane.api.nodes.node_leases import SeenLease
 from controlplane.api.nodes.session_table import NodeContact
-from controlplane.base import failure_timings
-from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
+from controlplane.base.loop.cooperative import Parts
+from controlplane.base.timing import failure_timings
 from controlplane.kube.objects import STOPPED_ANNOTATION, SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
 from controlplane.kube.pod_mobility import is_interchangeable, lost_mark
 from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s, tolerates

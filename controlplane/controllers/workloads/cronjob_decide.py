@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Final
 
 from controlplane.api.rules.job_status import condition_of
-from controlplane.base.times import parse_time
+from controlplane.base.formats.times import parse_time
 from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.workloads.job_decide import is_finished
 from controlplane.kube.cron import Interval, Schedule

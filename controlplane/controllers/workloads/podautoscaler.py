@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
-from controlplane.base.autoscaler_settings import SYNC_PERIOD_MAX_S, SYNC_PERIOD_MIN_S, AutoscalerSettings
-from controlplane.base.cooperative import share_loop
-from controlplane.base.options import parse_duration_s
+from controlplane.base.loop.cooperative import share_loop
+from controlplane.base.processes.options import parse_duration_s
+from controlplane.controllers.autoscaler_settings import SYNC_PERIOD_MAX_S, SYNC_PERIOD_MIN_S, AutoscalerSettings
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.controllers.workloads.podautoscaler_decide import (

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
-from controlplane.base.autoscaler_settings import AutoscalerSettings
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.controllers.workloads.podautoscaler_history import ScaleHistory
 from controlplane.controllers.workloads.podautoscaler_metric_decide import (
     MetricError,

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 
 __all__ = ["Recommendation", "ReplicaChange", "ScaleHistory"]
 

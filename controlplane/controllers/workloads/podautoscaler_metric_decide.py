@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from controlplane.base.autoscaler_settings import AutoscalerSettings
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_amounts import of_pod
 from controlplane.kube.pod_mobility import is_lost

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from controlplane.api.columns import selector_text
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.client.caches import KindSource
 from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, MetricSample
 from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, PodUsage, parse_pod_metrics, samples_of

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.options import parse_duration_s
-from controlplane.base.times import time_s
+from controlplane.base.formats.times import time_s
+from controlplane.base.processes.options import parse_duration_s
 from controlplane.client.caches import Cache
 from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricSample
 from controlplane.kube.errors import ApiError

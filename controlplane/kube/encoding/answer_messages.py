@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor
 
-from controlplane.base.encoding import varint
+from controlplane.base.formats.encoding import varint
 from controlplane.kube.encoding.presence import implied
 from controlplane.kube.encoding.wire import DELIMITED, after_field, after_varint, varint_at
 from controlplane.pb.k8s.meta_v1_pb2 import MicroTime, Time

@@ -23,7 +23,7 @@ from typing import Any, Final
 import yaml
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import printable, read_text
+from controlplane.base.formats.text import printable, read_text
 from controlplane.kube.encoding.documents import DocumentError, load_settings
 
 __all__ = ["Section", "nearest", "read_config", "read_settings", "read_settings_file"]

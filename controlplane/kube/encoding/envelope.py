@@ -19,8 +19,8 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from controlplane.base.encoding import varint
 from controlplane.base.errors import Code
+from controlplane.base.formats.encoding import varint
 from controlplane.kube.encoding.jsonpb import VALUES_MAX, normalize, to_json
 from controlplane.kube.encoding.presence import leave_out_empty
 from controlplane.kube.encoding.utf8 import parse_utf8

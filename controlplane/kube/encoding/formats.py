@@ -11,7 +11,7 @@ import unicodedata
 from collections.abc import Callable
 from typing import Final
 
-from controlplane.base.times import parse_time, schema_duration_ns
+from controlplane.base.formats.times import parse_time, schema_duration_ns
 from controlplane.kube.names import check_name_label, check_name_subdomain
 
 __all__ = ["has_format", "is_known_format"]

@@ -27,8 +27,8 @@ from typing import Any, Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from controlplane.base.json_limits import parse_json
-from controlplane.base.times import parse_time
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.formats.times import parse_time
 from controlplane.kube.encoding.documents import DEPTH_MAX, refuse_constant
 from controlplane.kube.encoding.presence import has_presence, is_inlined, is_kept_empty
 from controlplane.kube.errors import FieldCause, bad_request

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from controlplane.base.encoding import varint
+from controlplane.base.formats.encoding import varint
 from controlplane.kube.encoding.documents import sorted_json
 from controlplane.kube.encoding.jsonpb import MessageReader, to_json
 from controlplane.kube.encoding.values import at

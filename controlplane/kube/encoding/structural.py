@@ -3,7 +3,7 @@
 First, fields that the schema does not define are removed, and defaults are added. Then the object is validated: types,
 required fields, and all other restrictions of the schema. The messages are those of Kubernetes.
 
-The work is limited, including the evaluation of patterns that users wrote (``base.regex``). CEL rules
+The work is limited, including the evaluation of patterns that users wrote (``kube.regex``). CEL rules
 (``x-kubernetes-validations``) are evaluated later, in ``api.extensions.custom_rules``.
 """
 
@@ -19,8 +19,7 @@ from fractions import Fraction
 from itertools import islice
 from typing import Any, Final
 
-from controlplane.base.cooperative import is_cooperative, let_others_run
-from controlplane.base.regex import RegexError, Steps, TooManyStepsError, regex
+from controlplane.base.loop.cooperative import is_cooperative, let_others_run
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DEPTH_MAX
 from controlplane.kube.encoding.formats import has_format
@@ -28,6 +27,7 @@ from controlplane.kube.encoding.jsonpb import FAULTS_MAX, MessageReader
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.errors import FieldCause
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.regex import RegexError, Steps, TooManyStepsError, regex
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = [
@@ -42,7 +42,7 @@ __all__ = [
     "with_defaults",
 ]
 
-#: Maximum cost of checking one object, in the steps of ``base.regex``. It takes about a tenth of a second. A pod needs
+#: Maximum cost of checking one object, in the steps of ``kube.regex``. It takes about a tenth of a second. A pod needs
 #: 300 steps.
 STEPS_MAX: Final = 200_000
 #: The limit for large objects, which are checked while other tasks also run. An object of the maximum size can have

@@ -7,9 +7,9 @@ from ipaddress import IPv4Address
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.options import split_address
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.kube.movable_addresses import ADDRESSES_MAX
 from controlplane.qd.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up, users_of_addresses

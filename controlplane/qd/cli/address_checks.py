@@ -9,7 +9,7 @@ from typing import Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.system import is_linux
+from controlplane.base.host.system import is_linux
 from controlplane.client.interface import ApiClient
 from controlplane.client.members_client import MembersClient
 from controlplane.kube.ingresses import INGRESSES, addresses_of

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.options import split_address
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.qd.cli.address_checks import NOT_TAKEN, check_free, is_taken_up, users_of_addresses
 from controlplane.qd.cli.common import coroutine, err, fail, settings_of

@@ -23,7 +23,7 @@ import click
 from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
 from controlplane.client import GrpcClient
 from controlplane.local import pods, ports
 from controlplane.local.processes import ProcessError

@@ -27,8 +27,8 @@ import psutil
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
-from controlplane.base.pki import write_private
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
+from controlplane.base.security.pki import write_private
 from controlplane.client import GrpcClient
 from controlplane.kube.backups import moment_text
 from controlplane.kube.kinds import info_of

@@ -10,11 +10,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
+from controlplane.base.security import identity
+from controlplane.base.security.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
 from controlplane.client import EtcdClient
 from controlplane.client.members_client import MembersClient
 from controlplane.kube.backups import moment_text

@@ -7,7 +7,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.identity import Identity
+from controlplane.base.security.identity import Identity
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
 from controlplane.qd.cli.common import CliSettings, err

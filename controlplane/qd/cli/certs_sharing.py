@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.sharing import Sharing
+from controlplane.base.security.sharing import Sharing
 from controlplane.client import GrpcClient
 from controlplane.diagnosis.finding import listed
 from controlplane.kube.kinds import info_of

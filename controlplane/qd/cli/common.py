@@ -18,9 +18,9 @@ from rich.console import Console
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
+from controlplane.base.formats.text import printable
 from controlplane.base.rand import SystemRand
-from controlplane.base.text import printable
 from controlplane.client import ApiClient, ApiError, GrpcClient, UnavailableError
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.qd.cli.common import coroutine, err, settings_of
 from controlplane.qd.cli.kinds import KindType, discover, kind_of, targets
 from controlplane.qd.cli.objects import Found, ObjectPrinter, ObjectQuery

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.client import ApiError, UnavailableError
 from controlplane.qd.cli.common import (
     EXIT_REFUSED,

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
+from controlplane.base.processes.options import split_address
 from controlplane.qd.cli.bundle import write_bundle
 from controlplane.qd.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, fail, find_folder, settings_of
 from controlplane.qd.cli.options import output_option, print_report

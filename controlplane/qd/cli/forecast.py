@@ -19,7 +19,7 @@ import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.qd.cli.common import (
     EXIT_REFUSED,

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 import quarterdeck
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
 from controlplane.qd.cli.common import err, fail
 
 __all__ = ["included_folder", "write_files"]

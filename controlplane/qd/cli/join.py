@@ -12,12 +12,12 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.formats.text import read_secret
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
-from controlplane.base.text import read_secret
+from controlplane.base.security import identity
 from controlplane.kube.names import check_provider_id
 from controlplane.qd.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.qd.cli.server import (

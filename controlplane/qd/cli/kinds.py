@@ -11,7 +11,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.kube.kinds import KINDS, KindInfo, info_of, names_of
 from controlplane.kube.objects import K8sObject
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

@@ -20,9 +20,9 @@ from urllib.parse import urlsplit
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.kernel import memfd_create
-from controlplane.base.options import split_address
-from controlplane.base.pki import read_certificate, split_certificates
+from controlplane.base.host.kernel import memfd_create
+from controlplane.base.processes.options import split_address
+from controlplane.base.security.pki import read_certificate, split_certificates
 from controlplane.kube.encoding.config_file import Section, read_settings
 from controlplane.transport.tls import Reloader, TlsFiles, client_context
 

@@ -16,7 +16,7 @@ import click
 import grpc
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.pki import split_certificates
+from controlplane.base.security.pki import split_certificates
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusRequest
 from controlplane.pb.quarterdeck.v1.operator_pb2_grpc import OperatorStub
 from controlplane.qd.cli.common import EXIT_USAGE, CliSettings, err, fail, find_folder, settings_of

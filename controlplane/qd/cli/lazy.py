@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from controlplane.base.system import exit_unless_linux, is_linux
+from controlplane.base.host.system import exit_unless_linux, is_linux
 from controlplane.qd.cli.empty_values import refuse_empty
 from controlplane.qd.cli.options import GroupWithAliases
 

@@ -14,7 +14,7 @@ from rich.live import Live as Display
 from rich.text import Text
 
 from controlplane.base.clock import SystemClock, run_until_first
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.qd.cli.common import CliSettings
 from controlplane.qd.cli.live_view import live_view
 from controlplane.qd.cli.tables import table

@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from controlplane.base.agent_state.volume_notes import volumes_in
 from controlplane.base.errors import ConfigError
-from controlplane.base.volume_notes import volumes_in
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node

@@ -16,8 +16,8 @@ from typing import Any
 
 import click
 
-from controlplane.base.hidden_arguments import hide_secrets
-from controlplane.base.whole_writes import buffer_stdout
+from controlplane.base.files.whole_writes import buffer_stdout
+from controlplane.qd.cli.hidden_arguments import hide_secrets
 from controlplane.qd.cli.lazy import LazyGroup
 from controlplane.qd.cli.options import offer_namespaces
 
@@ -114,7 +114,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 def _show_version(context: click.Context, _parameter: click.Parameter, asked: bool) -> None:
     if asked:
-        from controlplane.base.process import version  # this function reads all source files
+        from controlplane.base.processes.process import version  # this function reads all source files
 
         click.echo(f"quarterdeck, version {version()}")
         context.exit()

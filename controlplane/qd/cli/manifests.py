@@ -14,9 +14,9 @@ from typing import Any
 
 from controlplane.api.codec import load_manifests
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.presence import glob
+from controlplane.base.formats.text import TextError, read_text
 from controlplane.base.limits import MIB
-from controlplane.base.presence import glob
-from controlplane.base.text import TextError, read_text
 from controlplane.client import ApiError
 from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError
 from controlplane.qd.cli.common import api_error_text

@@ -13,7 +13,7 @@ import click
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.client.interface import ApiError
 from controlplane.client.members_client import MembersClient
 from controlplane.client.operator_client import OperatorClient

@@ -22,8 +22,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from controlplane.base.options import parse_seconds
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
+from controlplane.base.processes.options import parse_seconds
 
 __all__ = [
     "GroupWithAliases", "Seconds", "all_namespaces_option", "command_line", "confirm", "context_note",

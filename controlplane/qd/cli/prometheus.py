@@ -12,13 +12,13 @@ from typing import Final
 import aiohttp
 import click
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
-from controlplane.base.https import verifying_context
-from controlplane.base.identity import LIMITED, METRICS_READERS, user
-from controlplane.base.pki import CA_DAYS
-from controlplane.base.presence import exists
-from controlplane.base.system import exit_unless_linux
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.files.presence import exists
+from controlplane.base.host.system import exit_unless_linux
+from controlplane.base.security.https import verifying_context
+from controlplane.base.security.identity import LIMITED, METRICS_READERS, user
+from controlplane.base.security.pki import CA_DAYS
 from controlplane.client import ApiError, EtcdClient
 from controlplane.client.operator_client import OperatorClient
 from controlplane.local.pki import Pki

@@ -15,7 +15,7 @@ import socket
 import ssl
 from collections.abc import Sequence
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import GRPC_PROTOCOL, Reloader, client_context

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import click
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.text import printable
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
-from controlplane.base.text import printable
 from controlplane.client import Informer, NotFoundError
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workloads.deployment_decide import revision_of

@@ -10,8 +10,8 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
-from controlplane.base.options import split_address
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
+from controlplane.base.processes.options import split_address
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.external.config import REVISION_FILE
 from controlplane.qd.cli.common import coroutine, err

@@ -15,12 +15,12 @@ from typing import Any, Final
 
 import click
 
-from controlplane.base.atomic_files import write_private
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.clock import Clock, SystemClock, run_until_first
-from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import setup_logging
+from controlplane.base.files.atomic_files import write_private
+from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.local.processes import ProcessError
 from controlplane.qd.cli.common import coroutine, err, fail, settings_of

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
-from controlplane.base.restic import INSTALL_HINT, Restic
+from controlplane.base.security.pki import split_certificates
+from controlplane.client.restic.command import INSTALL_HINT, Restic
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
 from controlplane.qd.cli.backup.common import given_secret

@@ -11,7 +11,7 @@ import click
 import yaml
 from rich.console import Console
 
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.diagnosis import backups
 from controlplane.diagnosis.replicas import is_noisy
 from controlplane.qd.cli.common import EXIT_REFUSED, CliSettings, coroutine, settings_of

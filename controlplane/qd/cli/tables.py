@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 
 __all__ = ["Table", "table"]
 

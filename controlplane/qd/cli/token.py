@@ -12,7 +12,7 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.client import EtcdClient
 from controlplane.diagnosis.maintenance import MaintenanceKind

@@ -10,9 +10,9 @@ from typing import Final
 
 import click
 
-from controlplane.base.duplicates import DuplicateMachineError
+from controlplane.base.agent_state.duplicates import DuplicateMachineError
+from controlplane.base.agent_state.volume_notes import VolumeNote
 from controlplane.base.errors import ConfigError
-from controlplane.base.volume_notes import VolumeNote
 from controlplane.client import GrpcClient
 from controlplane.qd.cli.common import coroutine, err, settings_of
 from controlplane.qd.cli.options import confirm, destructive_options, may_proceed

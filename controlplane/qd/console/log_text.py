@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 
 __all__ = ["plain_log"]
 

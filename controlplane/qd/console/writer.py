@@ -11,8 +11,8 @@ import asyncio
 from datetime import UTC, datetime
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, NotFoundError
 from controlplane.client.fence import WAITED_OUT
 from controlplane.kube.encoding.unstructured import set_fields

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.network.commands import NetworkError
 from controlplane.qd.doctor.check import CheckReport, Defect, Host, MachineRole
 from controlplane.qd.machine.settings import pki_of

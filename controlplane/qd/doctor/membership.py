@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
-from controlplane.base.pki import issuers_of, read_certificate, split_certificates
+from controlplane.base.processes.options import split_address
+from controlplane.base.security.pki import issuers_of, read_certificate, split_certificates
 from controlplane.qd.doctor.check import CheckReport, Host, MachineRole
 from controlplane.qd.machine.removed import is_removed, return_advice
 from controlplane.qd.machine.settings import MachineSettings, pki_of

@@ -11,7 +11,7 @@ from typing import Final
 
 import psutil
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 from controlplane.qd.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
 from controlplane.qd.machine.requirements import HostFacts

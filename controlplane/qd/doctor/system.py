@@ -13,11 +13,11 @@ from typing import Final
 
 import psutil
 
-from controlplane.base import subordinate_ids
+from controlplane.base.agent_state.kubelet_files import KUBELET_LOGS, default_pod_logs
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.kubelet_files import KUBELET_LOGS, default_pod_logs
+from controlplane.base.host import subordinate_ids
+from controlplane.base.host.user_namespaces import find_obstacle
 from controlplane.base.limits import MIB
-from controlplane.base.user_namespaces import find_obstacle
 from controlplane.network.commands import NetworkError
 from controlplane.qd.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
 from controlplane.qd.machine.settings import flag_value

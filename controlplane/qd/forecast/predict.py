@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Final
 
-from controlplane.base.cooperative import call_cooperatively, let_others_run
 from controlplane.base.errors import ConfigError
+from controlplane.base.loop.cooperative import call_cooperatively, let_others_run
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
 from controlplane.diagnosis.workload import natural
 from controlplane.kube.backups import FAILOVER_S, is_local

@@ -24,8 +24,8 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.json_limits import parse_json
-from controlplane.base.text import decode_text
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.formats.text import decode_text
 from controlplane.kube.encoding.documents import DocumentError, load_yaml_documents
 from controlplane.kube.encoding.envelope import ENVELOPE
 from controlplane.kube.encoding.jsonpb import MessageReader

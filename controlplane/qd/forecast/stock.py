@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from controlplane.base.options import parse_duration_s
+from controlplane.base.processes.options import parse_duration_s
 from controlplane.kube.objects import node_is_ready, pod_is_finished, pod_is_ready
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.volume_groups import claim_keys

@@ -6,7 +6,7 @@ Layout of the folder::
       cluster.json              the cluster's specification (spec.py)
       cloud.yaml                configuration of the local cloud provider (docs/operating/cloud.md)
       registries.yaml           mirrors, credentials and certificates of image registries, if a user has written it
-      shared                    exists once somebody else has got access, and says how (base/sharing.py)
+      shared                    exists once somebody else has got access, and says how (base/security/sharing.py)
       run/NAME.json             pid records (processes.py)
       logs/NAME.log             output of each process
       replicas/NAME/            a replica's data: log and snapshots
@@ -38,16 +38,17 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from controlplane.base import failpoints, identity
-from controlplane.base.atomic_files import replace_file
-from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
-from controlplane.base.log_files import LOG_FILE_VARIABLE
-from controlplane.base.options import split_address
-from controlplane.base.plaintext import INSECURE_VARIABLE
-from controlplane.base.presence import exists, is_dir, is_file
-from controlplane.base.private_files import write_private_text
-from controlplane.base.signals import STOP_S
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.files.log_files import LOG_FILE_VARIABLE
+from controlplane.base.files.presence import exists, is_dir, is_file
+from controlplane.base.files.private_files import write_private_text
+from controlplane.base.processes import failpoints
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.signals import STOP_S
+from controlplane.base.security import identity
+from controlplane.base.security.plaintext import INSECURE_VARIABLE
 from controlplane.local import native, pods, ports
 from controlplane.local.environment import environment
 from controlplane.local.processes import ProcessError, Processes

@@ -27,9 +27,9 @@ from typing import Final
 
 import grpc
 
-from controlplane.base.directories import unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.private_files import write_private_text
+from controlplane.base.files.directories import unmount_below
+from controlplane.base.files.private_files import write_private_text
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.cri.v1.runtime_pb2_grpc import RuntimeServiceStub
 from controlplane.qd.local_cluster.containerd_image import IMAGE, PAUSE, find_busybox, write_archive

@@ -24,11 +24,11 @@ from typing import Any, Final, cast
 
 import grpc
 
-from controlplane.base import identity
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
+from controlplane.base.security import identity
 from controlplane.external.config import StoreConfig
 from controlplane.external.connection import EtcdConnection
 from controlplane.external.continuity import forget_cluster

@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import StatusError
-from controlplane.base.options import split_address
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.processes.options import split_address
 from controlplane.client import GrpcClient
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.kube.encoding.documents import dump_yaml

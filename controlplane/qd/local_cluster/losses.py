@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.agent_state.lineage import agent_trace, release_agent
 from controlplane.base.errors import ConfigError
-from controlplane.base.lineage import agent_trace, release_agent
-from controlplane.base.presence import exists, glob
+from controlplane.base.files.presence import exists, glob
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import LocalCluster
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
-from controlplane.base.presence import glob
+from controlplane.base.files.presence import glob
 from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["keep_data", "next_folder", "save_kept_state"]

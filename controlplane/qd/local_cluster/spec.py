@@ -33,8 +33,8 @@ from dataclasses import asdict, dataclass, field, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.qd.local_cluster import hints
 
 __all__ = [

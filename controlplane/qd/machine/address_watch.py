@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.published import publish, publish_request
 from controlplane.qd.machine.api_address import AddressKeys, is_movable, load_address

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import grpc
 
-from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.failure_timings import NODE_SUSPECT_S
+from controlplane.base.security import identity
+from controlplane.base.timing.failure_timings import NODE_SUSPECT_S
 from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, AgentRestart
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
 from controlplane.qd.machine.settings import MachineSettings, pki_of

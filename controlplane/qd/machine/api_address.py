@@ -21,8 +21,8 @@ from typing import Any, Final, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.json_limits import parse_json
-from controlplane.base.options import split_address
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.processes.options import split_address
 from controlplane.client.etcd_client import EtcdClient, Outcome
 from controlplane.network.interfaces import networks_of_machine
 from controlplane.pb.etcd import rpc_pb2

@@ -25,10 +25,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Self
 
-from controlplane.base.atomic_files import TEMPORARY_PREFIX, make_folder, replacing, write_private
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
-from controlplane.base.presence import exists, glob
-from controlplane.base.revocations import Revocations
+from controlplane.base.files.atomic_files import TEMPORARY_PREFIX, make_folder, replacing, write_private
+from controlplane.base.files.presence import exists, glob
+from controlplane.base.security.revocations import Revocations
 from controlplane.kube.backups import BackupSettings
 from controlplane.qd.machine.rotation import RETIRED_FILE
 from controlplane.qd.machine.settings import MachineSettings, backups_of, flag_value, pki_of

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import glob
+from controlplane.base.files.presence import glob
 from controlplane.local.environment import environment
 from controlplane.qd.machine.settings import MachineSettings, flag_value
 

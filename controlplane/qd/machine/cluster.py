@@ -14,9 +14,9 @@ from urllib.parse import urlsplit
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
 from controlplane.client import NotFoundError, OperatorClient
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.members_client import MembersClient

@@ -20,8 +20,8 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.options import split_address
-from controlplane.base.pki import write_private
+from controlplane.base.processes.options import split_address
+from controlplane.base.security.pki import write_private
 from controlplane.qd.machine.newcomer import identify
 from controlplane.qd.machine.routes import is_loopback
 from controlplane.qd.machine.settings import MachineSettings, pki_of

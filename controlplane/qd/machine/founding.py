@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import revocation_keys, write_private, write_public
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import JOIN_TOKENS, Revocations, token_name
+from controlplane.base.security.pki import revocation_keys, write_private, write_public
+from controlplane.base.security.revocations import JOIN_TOKENS, Revocations, token_name
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.qd.machine.backups import REVOKED_FILE, ClusterKeys
 from controlplane.qd.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings

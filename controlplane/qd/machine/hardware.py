@@ -9,8 +9,8 @@ from typing import Final
 
 import psutil
 
-from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.atomic_files import write_private
 
 __all__ = ["HARDWARE_FILE", "is_same_computer", "remember_computer"]
 

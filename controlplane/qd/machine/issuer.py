@@ -14,13 +14,13 @@ from typing import Any
 from aiohttp import web
 
 from controlplane.api.nodes.agents import agent_address
-from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.identity import Identity, IdentityKind
-from controlplane.base.pki import Authority, Certificate, has_signed, read_certificate
-from controlplane.base.presence import exists, glob, is_file
-from controlplane.base.revocations import Revocations
+from controlplane.base.files.presence import exists, glob, is_file
+from controlplane.base.security import identity
+from controlplane.base.security.identity import Identity, IdentityKind
+from controlplane.base.security.pki import Authority, Certificate, has_signed, read_certificate
+from controlplane.base.security.revocations import Revocations
 from controlplane.kube.objects import node_is_ready
 from controlplane.local.pki import ADMIN
 from controlplane.pb.k8s.core_v1_pb2 import Node

@@ -38,14 +38,13 @@ from aiohttp import web
 from google.protobuf.json_format import MessageToDict
 
 from controlplane.api.nodes.agents import agent_address
-from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.options import split_address
-from controlplane.base.presence import is_file
-from controlplane.base.process import version
+from controlplane.base.files.presence import is_file
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.process import version
 from controlplane.base.releases import refusal, why_too_old
+from controlplane.base.security import identity
 from controlplane.qd.machine.api_address import cannot_hold, host_of, is_movable
 from controlplane.qd.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.qd.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
@@ -61,6 +60,7 @@ from controlplane.qd.machine.running import served_names
 from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.qd.machine.succession import load_proofs
 from controlplane.qd.machine.tokens import NODE, REPLICA, JoinToken, StoredToken
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.tls import Reloader
 
 __all__ = ["JoinServer", "RefusedError", "obstacle"]

@@ -26,9 +26,9 @@ from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import NODES
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.identity import NODES
+from controlplane.base.security.revocations import Revocations
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ConflictError, NotFoundError
 from controlplane.kube.kinds import info_named
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Service

@@ -12,12 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
-from controlplane.base import identity
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.pki import read_certificate
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.client import GrpcClient
 from controlplane.local.pki import ADMIN
 from controlplane.qd.machine.cluster import ClusterClient, JoinableCluster

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from controlplane.api.nodes.agents import agent_address
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.client.backup_objects import list_objects
 from controlplane.client.etcd_client import EtcdClient, prefix_end
 from controlplane.kube.objects import node_is_simulated

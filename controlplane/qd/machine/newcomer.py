@@ -24,18 +24,18 @@ from typing import Any, Final
 
 from google.protobuf.json_format import ParseDict
 
-from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.identity import IdentityKind
-from controlplane.base.json_limits import parse_json
-from controlplane.base.options import split_address
-from controlplane.base.pki import KeyPair, read_certificate, write_private, write_public
-from controlplane.base.presence import exists
-from controlplane.base.process import version
+from controlplane.base.files.presence import exists
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
 from controlplane.base.releases import why_too_old
-from controlplane.base.revocations import Revocations
+from controlplane.base.security import identity
+from controlplane.base.security.identity import IdentityKind
+from controlplane.base.security.pki import KeyPair, read_certificate, write_private, write_public
+from controlplane.base.security.revocations import Revocations
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 from controlplane.qd.machine.backups import BACKUP_KEY
 from controlplane.qd.machine.cluster_settings import ClusterSettings

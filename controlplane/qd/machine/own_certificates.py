@@ -9,10 +9,10 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base import identity
-from controlplane.base.duplicates import check_not_duplicate, mark_duplicate
-from controlplane.base.pki import issuers_of, read_certificate, signature_of, split_certificates
-from controlplane.base.presence import is_file
+from controlplane.base.agent_state.duplicates import check_not_duplicate, mark_duplicate
+from controlplane.base.files.presence import is_file
+from controlplane.base.security import identity
+from controlplane.base.security.pki import issuers_of, read_certificate, signature_of, split_certificates
 from controlplane.local.pki import ADMIN
 from controlplane.qd.machine.hardware import is_same_computer
 from controlplane.qd.machine.newcomer import (

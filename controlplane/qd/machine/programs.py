@@ -13,7 +13,7 @@ import aiohttp
 import psutil
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.local.environment import environment
 from controlplane.local.procfs import catches
 from controlplane.qd.machine.running import COMMAND, MAKE_ROOM, agent_argv, processes_of, replica_argv

@@ -13,10 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.agent_state.lineage import agent_trace, release_agent
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StatusError
-from controlplane.base.lineage import agent_trace, release_agent
-from controlplane.base.presence import glob
+from controlplane.base.files.presence import glob
 from controlplane.client import OperatorClient
 from controlplane.qd.machine.backups import KEYS_FILE, archive_of
 from controlplane.qd.machine.flags import merge_flags

@@ -18,18 +18,18 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import identity
-from controlplane.base.atomic_files import write_public
+from controlplane.base.agent_state.duplicates import forget_duplicate
+from controlplane.base.agent_state.lineage import release_agent
+from controlplane.base.agent_state.volume_notes import volumes_in
 from controlplane.base.clock import SystemClock
-from controlplane.base.duplicates import forget_duplicate
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.lineage import release_agent
-from controlplane.base.pki import issuers_of, read_certificate, split_certificates
-from controlplane.base.presence import exists
+from controlplane.base.files.atomic_files import write_public
+from controlplane.base.files.presence import exists
+from controlplane.base.host.system import sync_directory
 from controlplane.base.rand import SystemRand
-from controlplane.base.revocations import Revocations
-from controlplane.base.system import sync_directory
-from controlplane.base.volume_notes import volumes_in
+from controlplane.base.security import identity
+from controlplane.base.security.pki import issuers_of, read_certificate, split_certificates
+from controlplane.base.security.revocations import Revocations
 from controlplane.client.members_client import MembersClient
 from controlplane.qd.machine.cleanup import check_runtime
 from controlplane.qd.machine.cluster import JoinedReplica

@@ -6,11 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.agent_state.volume_notes import volumes_in
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import write_private
-from controlplane.base.presence import exists, glob
-from controlplane.base.system import sync_directory
-from controlplane.base.volume_notes import volumes_in
+from controlplane.base.files.presence import exists, glob
+from controlplane.base.host.system import sync_directory
+from controlplane.base.security.pki import write_private
 from controlplane.local.processes import ProcessError
 from controlplane.qd.machine.backups import KEYS_FILE
 from controlplane.qd.machine.etcd_access import etcd_of

@@ -8,9 +8,9 @@ from typing import Any, Final
 from aiohttp import web
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.identity import IdentityKind
-from controlplane.base.json_limits import parse_json
-from controlplane.base.pki import Certificate, read_certificate
+from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.security.identity import IdentityKind
+from controlplane.base.security.pki import Certificate, read_certificate
 
 __all__ = ["RefusedError", "check_administrator", "json_body", "machine_certificate"]
 

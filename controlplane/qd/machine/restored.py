@@ -15,8 +15,8 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import write_private
-from controlplane.base.presence import exists, is_dir
+from controlplane.base.files.presence import exists, is_dir
+from controlplane.base.security.pki import write_private
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, ConflictError, GrpcClient, NotFoundError
 from controlplane.client.backup_objects import (
     backup_in,

@@ -1,4 +1,4 @@
-"""Lists who has access to a cluster, and revokes names and tokens in its store; see ``base.revocations``."""
+"""Lists who has access to a cluster, and revokes names and tokens in its store; see ``base.security.revocations``."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
-from controlplane.base.identity import MEMBER_PREFIX, NODE_PREFIX
-from controlplane.base.pki import revocation_keys
-from controlplane.base.revocations import Revocations, token_name
+from controlplane.base.security.identity import MEMBER_PREFIX, NODE_PREFIX
+from controlplane.base.security.pki import revocation_keys
+from controlplane.base.security.revocations import Revocations, token_name
 from controlplane.client import ApiClient
 from controlplane.client.backup_objects import list_objects
 from controlplane.kube.kinds import info_named

@@ -16,12 +16,12 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any, Final, Self
 
-from controlplane.base.atomic_files import write_public
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import Identity
-from controlplane.base.pki import Authority, KeyPair, read_certificate, split_certificates
-from controlplane.base.presence import exists, is_file
+from controlplane.base.files.atomic_files import write_public
+from controlplane.base.files.presence import exists, is_file
+from controlplane.base.security.identity import Identity
+from controlplane.base.security.pki import Authority, KeyPair, read_certificate, split_certificates
 from controlplane.qd.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.qd.machine.succession import prove_successor
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.api.access.token_keys import end_revoked_keys
-from controlplane.base.atomic_files import write_private
 from controlplane.base.clock import Clock
-from controlplane.base.identity import MEMBER_PREFIX
-from controlplane.base.pki import CA_DAYS, Authority
-from controlplane.base.presence import exists
-from controlplane.base.revocations import JOIN_TOKENS, SIGNING_KEYS, Revocations
+from controlplane.base.files.atomic_files import write_private
+from controlplane.base.files.presence import exists
+from controlplane.base.security.identity import MEMBER_PREFIX
+from controlplane.base.security.pki import CA_DAYS, Authority
+from controlplane.base.security.revocations import JOIN_TOKENS, SIGNING_KEYS, Revocations
 from controlplane.client.backup_objects import list_objects
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.kube.objects import AGENT_HTTP_PORT, is_before_0_7, node_is_silent, node_is_simulated

@@ -19,11 +19,11 @@ from typing import Final
 
 import psutil
 
-from controlplane.base import identity
 from controlplane.base.clock import Clock, next_tick, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
+from controlplane.base.security import identity
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError

@@ -28,17 +28,16 @@ from typing import Final, Self
 
 import aiohttp
 
-from controlplane.base import identity
+from controlplane.base.agent_state.duplicates import DuplicateMachineError, check_not_duplicate
 from controlplane.base.clock import Clock, SystemClock, until_tick_s, wait_event
-from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.kernel import pidfd_open
-from controlplane.base.listener import bind_http
-from controlplane.base.log_files import rotate
-from controlplane.base.options import split_address
-from controlplane.base.pki import read_certificate
-from controlplane.base.presence import is_dir
-from controlplane.base.system import is_linux, is_shutting_down
+from controlplane.base.files.log_files import rotate
+from controlplane.base.files.presence import is_dir
+from controlplane.base.host.kernel import pidfd_open
+from controlplane.base.host.system import is_linux, is_shutting_down
+from controlplane.base.processes.options import split_address
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.local.environment import environment
 from controlplane.local.pods import kill_helpers
 from controlplane.local.processes import ProcessError, Processes
@@ -56,6 +55,7 @@ from controlplane.qd.machine.routes import call_stand_in, network_flags, route_p
 from controlplane.qd.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.recovery import quarantine
 from controlplane.replica.moving.saved import load_store
+from controlplane.transport.ports.listener import bind_http
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [

@@ -34,11 +34,11 @@ from typing import Any, Final, Self
 
 import psutil
 
-from controlplane.base import identity
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
-from controlplane.base.pki import write_private
-from controlplane.base.presence import exists, is_file
+from controlplane.base.files.presence import exists, is_file
+from controlplane.base.processes.options import split_address
+from controlplane.base.security import identity
+from controlplane.base.security.pki import write_private
 from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import ADMIN, FOLDER, Pki
 from controlplane.qd.machine.cluster_settings import PROXY_MODES, RETIRED, ClusterSettings

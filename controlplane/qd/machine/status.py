@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
 from controlplane.client import EtcdClient, GrpcClient, OperatorClient, UnavailableError
 from controlplane.client.etcd_client import prefix_end
 from controlplane.client.operator_client import disk_problem, likely_leader_of

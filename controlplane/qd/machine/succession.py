@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import write_public
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import has_signed, signature_of, split_certificates
-from controlplane.base.presence import exists
+from controlplane.base.files.atomic_files import write_public
+from controlplane.base.files.presence import exists
+from controlplane.base.security.pki import has_signed, signature_of, split_certificates
 from controlplane.qd.machine.settings import pki_of
 
 __all__ = ["load_proofs", "prove_successor", "save_proofs", "successors_of"]

@@ -25,10 +25,10 @@ from typing import Any, Final, Protocol, Self
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError
-from controlplane.base.json_limits import parse_json
-from controlplane.base.pki import split_certificates
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.pki import split_certificates
+from controlplane.base.security.revocations import Revocations
 from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.diagnosis.finding import ClusterFinding

@@ -14,9 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import exists
+from controlplane.base.files.atomic_files import write_private
+from controlplane.base.files.presence import exists
 from controlplane.qd.machine.settings import MachineSettings
 
 __all__ = ["FOLDER", "LIMIT_S", "begin", "check_refusal", "end", "is_open", "is_refused", "take_back"]

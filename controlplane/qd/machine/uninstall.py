@@ -7,9 +7,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import is_dir
+from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.files.presence import is_dir
 from controlplane.pb.etcd.rpc_pb2 import Member
 from controlplane.qd.machine import trial
 from controlplane.qd.machine.cluster import JoinedReplica

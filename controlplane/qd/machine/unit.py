@@ -13,9 +13,9 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import write_private, write_public
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.files.atomic_files import write_private, write_public
+from controlplane.base.processes.options import split_address
 from controlplane.qd.machine import trial
 from controlplane.qd.machine.settings import MachineSettings
 

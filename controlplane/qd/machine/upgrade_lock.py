@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.rand import Rand
 from controlplane.client.etcd_client import Outcome
 from controlplane.pb.etcd import kv_pb2, rpc_pb2

@@ -21,9 +21,9 @@ from typing import Any, Final, NoReturn
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.pki import write_private
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.base.releases import has_holes
+from controlplane.base.security.pki import write_private
 from controlplane.diagnosis.maintenance import LOCK_TTL_S, MaintenanceKind
 from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready

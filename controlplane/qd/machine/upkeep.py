@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import identity
 from controlplane.base.clock import Clock, run_until_first, until_tick_s, wait_event
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.pki import read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.client.backup_objects import read_settings
 from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.local.pki import ADMIN

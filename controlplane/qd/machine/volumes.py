@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.agent_state.volume_notes import VolumeNote, volumes_in
 from controlplane.base.errors import StatusError
-from controlplane.base.volume_notes import VolumeNote, volumes_in
 from controlplane.client import ApiClient
 from controlplane.client.backup_objects import list_backups, list_local_volumes, read_status
 from controlplane.kube.backups import claim_of, handle_of, last_backup, node_of

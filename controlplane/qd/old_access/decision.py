@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.qd.old_access.grants import Grant
 from controlplane.qd.old_access.reliance import Reliance
 

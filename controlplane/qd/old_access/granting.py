@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import write_private
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
+from controlplane.base.security.pki import write_private
 from controlplane.client import ApiClient, ApiError
 from controlplane.kube.kinds import info_named
 from controlplane.qd.old_access.grants import Grant

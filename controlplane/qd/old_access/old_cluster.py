@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from controlplane.base.identity import Identity
+from controlplane.base.security.identity import Identity
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.objects import pod_is_finished
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, ReplicaSet, StatefulSet

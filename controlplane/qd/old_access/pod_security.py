@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from controlplane.api.admission.newcomers import GRANTING, access_given_by
 from controlplane.api.admission.pod_security import ENFORCE_LABEL, refused_by_default
-from controlplane.base.sharing import OWNERS_PROGRAMS
+from controlplane.base.security.sharing import OWNERS_PROGRAMS
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 from controlplane.qd.old_access import grants

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.api.stored.storage import ENCRYPTED
-from controlplane.base.identity import Identity
-from controlplane.base.sharing import Sharing
+from controlplane.base.security.identity import Identity
+from controlplane.base.security.sharing import Sharing
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.qd.old_access.network_policies import (
     find_blocked_ingresses,

@@ -8,8 +8,8 @@ from typing import Final
 
 from controlplane.api.rules.rbac import GROUP, OPEN_BINDING
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import LIMITED, USERS, Identity, IdentityError, IdentityKind
-from controlplane.base.pki import read_certificate
+from controlplane.base.security.identity import LIMITED, USERS, Identity, IdentityError, IdentityKind
+from controlplane.base.security.pki import read_certificate
 from controlplane.kube.users import user_name
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta

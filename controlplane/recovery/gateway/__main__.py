@@ -17,7 +17,7 @@ from typing import Final
 
 from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import SystemClock, run_until_first
-from controlplane.base.process import setup_logging
+from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.pb.quarterdeck.internal.v1.backup_gateway_pb2 import GatewayJobs
 from controlplane.recovery.gateway.jobs import BackupGateway

@@ -13,8 +13,8 @@ from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
-from controlplane.base.restic import Restic, repository_in
 from controlplane.client import backup_upkeep
+from controlplane.client.restic.command import Restic, repository_in
 from controlplane.kube.backups import JOB_WAITS, BackupSettings
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1.backup_gateway_pb2 import GatewayJobs, GatewayStatuses

@@ -11,7 +11,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StorageError
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 from controlplane.kube.backups import moment_text
 from controlplane.recovery.gateway.repository import VolumeRepository
 

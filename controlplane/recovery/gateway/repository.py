@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from controlplane.base.errors import StorageError
 from controlplane.base.rand import Rand
-from controlplane.base.restic import ResticError, check_space
+from controlplane.client.restic.command import ResticError, check_space
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.gateway import restic_format
 from controlplane.recovery.gateway.restic_format import NONCE_BYTES, Blob, RepositoryKey, file_id, parsing

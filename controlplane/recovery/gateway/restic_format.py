@@ -21,10 +21,10 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
-from controlplane.base import compression
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats import compression
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import MIB
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 
 #: The first byte of a blob's name, which its hash follows.
 DATA: Final = b"\0"

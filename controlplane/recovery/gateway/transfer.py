@@ -17,11 +17,11 @@ from http import HTTPStatus
 from typing import Final, TypeVar
 
 from controlplane.api.nodes.agents import Agents
-from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StorageError
 from controlplane.base.limits import MIB
-from controlplane.base.restic import Restic, ResticError
+from controlplane.base.loop.cancellation import keep_cancellation, shielded
+from controlplane.client.restic.command import Restic, ResticError
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.backup_pb2 import (

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.base import compression
 from controlplane.base.clock import Clock
+from controlplane.base.formats import compression
 from controlplane.base.limits import MIB
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 from controlplane.kube.backups import moment_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveVolumes
 from controlplane.recovery.gateway import restic_format

@@ -18,9 +18,9 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import MIB
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 from controlplane.recovery.gateway import restic_format
 from controlplane.recovery.gateway.repository import BlobIndex, VolumeRepository
 from controlplane.recovery.gateway.restic_format import (

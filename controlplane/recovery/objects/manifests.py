@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from controlplane.api.codec import to_dict
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
-from controlplane.base.times import time_s
+from controlplane.base.formats.times import time_s
 from controlplane.kube.encoding.values import at
 from controlplane.kube.ingresses import DEFAULT_CLASS
 from controlplane.kube.volumes import DEFAULT_CLASS_MARKS

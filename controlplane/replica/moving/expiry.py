@@ -36,7 +36,7 @@ def expiry_findings(name: str, store: StoreConfig, now_s: float) -> Iterator[Clu
 
 @lru_cache(maxsize=2)
 def _ends(pem: bytes) -> list[datetime]:
-    """etcd's certificates need no common name, so ``base.pki`` cannot read them."""
+    """etcd's certificates need no common name, so ``base.security.pki`` cannot read them."""
     if not pem:
         return []
     from cryptography import x509  # a slow import that a replica without TLS does not need

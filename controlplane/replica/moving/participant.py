@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, ConfigError, QuarterdeckError, StatusError, StoreChangedError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.external.config import StoreConfig

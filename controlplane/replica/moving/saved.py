@@ -10,10 +10,10 @@ from typing import Final
 
 from google.protobuf import json_format
 
-from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import exists
-from controlplane.base.system import sync_directory
+from controlplane.base.files.atomic_files import write_private
+from controlplane.base.files.presence import exists
+from controlplane.base.host.system import sync_directory
 from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE, StoreConfig
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess, PendingMove, SavedStore
 from controlplane.raft.log import WAL_DIR

@@ -16,7 +16,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from controlplane.api.stored.objects import delete_op, mod_compare, put_op
-from controlplane.base.atomic_files import replace_file
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.diagnosis.timeline import FILE, STORE_PREFIX, ClusterTimeline
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest, TxnRequest, WatchCreateRequest
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineCopy, TimelineEntry

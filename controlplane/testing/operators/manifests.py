@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.registry import BUILT_IN
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import read_text
+from controlplane.base.formats.text import read_text
 from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError, load_yaml_documents
 from controlplane.kube.encoding.values import at, items_at
 

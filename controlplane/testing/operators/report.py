@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.records import Harm, OperatorCall
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus

@@ -6,8 +6,8 @@ import re
 from typing import Final
 from xml.etree.ElementTree import Element, tostring
 
-from controlplane.base.markup import document, element
-from controlplane.base.text import printable
+from controlplane.base.formats.markup import document, element
+from controlplane.base.formats.text import printable
 from controlplane.testing.operators.report import (
     Replay,
     coverage_table,

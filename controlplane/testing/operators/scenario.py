@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_seconds
+from controlplane.base.processes.options import parse_seconds
 from controlplane.kube.encoding.config_file import Section, nearest, read_settings
 from controlplane.kube.errors import ApiError
 from controlplane.kube.selector_text import parse_label_selector

@@ -14,9 +14,9 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from controlplane.base.cancellation import keep_cancellation, shielded
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.loop.cancellation import keep_cancellation, shielded
 from controlplane.testing.operators.alternatives import AlternativeSteps, alternative_to
 from controlplane.testing.operators.compare import RightOutcome
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault

@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.values import at
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest

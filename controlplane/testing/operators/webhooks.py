@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import member
-from controlplane.base.pki import Authority
+from controlplane.base.security.identity import member
+from controlplane.base.security.pki import Authority
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.testing.operators.deployment import WORKLOADS, OperatorDeployment, object_references
 from controlplane.testing.operators.manifests import Manifest, webhooks_in

@@ -12,10 +12,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
-from controlplane.base.capacity import free_bytes, usable_cores
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.host.capacity import free_bytes, usable_cores
+from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.testing.guard import memory_folder
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord, json_line
 from controlplane.testing.operators.webhooks import closed_port_note

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.frames import ErrorCode, FrameKind, H2Error, Setting
 from controlplane.transport.h2.headers import BLOCK_BYTES_MAX, FieldMemory, HeaderReader, literal

@@ -25,9 +25,7 @@ from struct import Struct
 from typing import Any, Final, Protocol, cast
 
 from controlplane.base.clock import Clock
-from controlplane.base.listener import Refusals
-from controlplane.base.paced_transport import HTTP_REQUEST_S, PACED, PacedTransport
-from controlplane.base.rate import TokenBucket
+from controlplane.base.timing.rate import TokenBucket
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.calls import serve
 from controlplane.transport.h2.frames import (
@@ -70,6 +68,8 @@ from controlplane.transport.h2.stream import (
     Stream,
     StreamConnection,
 )
+from controlplane.transport.ports.listener import Refusals
+from controlplane.transport.ports.paced_transport import HTTP_REQUEST_S, PACED, PacedTransport
 from controlplane.transport.tls import auth_context_of
 
 _log = logging.getLogger("quarterdeck.grpc")

@@ -15,9 +15,7 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.base.clock import Clock
-from controlplane.base.listener import Refusals, bind, start_listening
-from controlplane.base.options import split_address
-from controlplane.base.paced_port import PacedPort
+from controlplane.base.processes.options import split_address
 from controlplane.transport.h2.connection import Connection, H2Options
 from controlplane.transport.h2.headers import FieldMemory, RequestHeaders
 from controlplane.transport.h2.opening import HTTP1_PROTOCOL, UnidentifiedConnection
@@ -25,6 +23,8 @@ from controlplane.transport.h2.shares import Shares
 from controlplane.transport.h2.stream import Method
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import FRONT_CONNECTIONS, FRONT_PROTOCOL_ERRORS
+from controlplane.transport.ports.listener import Refusals, bind, start_listening
+from controlplane.transport.ports.paced_port import PacedPort
 from controlplane.transport.tls import REVOKED
 
 __all__ = ["H2Server"]

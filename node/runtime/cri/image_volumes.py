@@ -14,7 +14,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.directories import unmount_below
+from controlplane.base.files.directories import unmount_below
 from node.layout import Layout
 from node.runtime.base import CreateError
 from node.runtime.cri.client import CALL_S

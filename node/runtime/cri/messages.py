@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
 from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
 from controlplane.kube.protections import app_armor_profile
 from controlplane.pb.cri.v1 import runtime_pb2 as cri

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path, PurePath
 
-from controlplane.base.directories import make_directory, unmount_below
+from controlplane.base.files.directories import make_directory, unmount_below
 from node.runtime.base import Mount
 from node.runtime.helper.linux import bind, open_beneath
 

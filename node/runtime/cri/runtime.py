@@ -26,10 +26,10 @@ from typing import Any, Final, TypeVar
 import grpc
 import psutil
 
-from controlplane.base.cancellation import shielded
 from controlplane.base.clock import Clock
-from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.loop.cancellation import shielded
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.protections import Protection
 from controlplane.pb.cri.v1 import runtime_pb2 as cri

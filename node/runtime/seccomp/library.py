@@ -10,8 +10,8 @@ import struct
 from functools import cache, lru_cache
 from typing import Final
 
-from controlplane.base import kernel
 from controlplane.base.errors import ConfigError
+from controlplane.base.host import kernel
 from node.runtime.helper.privileges import IF_ABOVE, IF_EQUAL, LOAD, RETURN, assemble
 from node.runtime.seccomp.profile import ALLOW, ERRNO, LOG, TRACE, CallProfile
 

@@ -6,7 +6,8 @@ from typing import Any
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.queues import Ticket
-from controlplane.base import cooperative, pacing
+from controlplane.base.loop import cooperative
+from controlplane.transport.ports import pacing
 
 
 def start_now(self: Any, request_class: Any, body_bytes: int = 0) -> Ticket:

@@ -16,7 +16,7 @@ from controlplane.api.registry import kind_of
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.objects import put_op
 from controlplane.base.clock import ManualClock
-from controlplane.base.process import uncollected
+from controlplane.base.processes.process import uncollected
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as etcd

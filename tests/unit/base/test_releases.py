@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.base.releases import PREVIOUS, RELEASES, WAY_FORWARD, PastRelease, why_too_old
 from tests.tidy.sources import ROOT
 

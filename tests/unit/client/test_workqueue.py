@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.cooperative import STEPS_A_PASS
 from controlplane.base.errors import Code
+from controlplane.base.loop.cooperative import STEPS_A_PASS
 from controlplane.client import metrics
 from controlplane.client.interface import ConflictError
 from controlplane.client.workqueue import WorkQueue

@@ -18,7 +18,7 @@ from aiohttp.http_parser import HttpRequestParserPy, RawRequestMessage
 from aiohttp.streams import EofStream
 from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
 
-from controlplane.base.http_forwarding import RawParser
+from controlplane.transport.ports.http_forwarding import RawParser
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\n\r\n"

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.options import Retention, parse_retention
+from controlplane.base.processes.options import Retention, parse_retention
 from controlplane.etcd.compaction import AutoCompactor
 from tests.unit.etcd.fakes import Replica, put, settle
 

@@ -14,7 +14,6 @@ import pytest
 from aiohttp import web
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.limits import MIB
 from controlplane.etcd import service
 from controlplane.etcd.gateway import BODY_BYTES_MAX, ROUTES, Gateway
@@ -22,6 +21,7 @@ from controlplane.etcd.metrics import WATCH_STREAMS
 from controlplane.replica.backend import required_certificate
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import StatusInterceptor
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.etcd.fakes import Replica, put
 from tests.waiting import eventually
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import Authority
+from controlplane.base.security.pki import Authority
 from controlplane.external.config import PASSWORD_VARIABLE, StoreConfig, read_password
 
 

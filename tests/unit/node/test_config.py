@@ -95,7 +95,7 @@ def test_agents_on_loopback_take_the_kubelets_port_and_folder_only_if_asked(tmp_
 
 
 def test_logs_are_not_where_a_kubelet_of_the_machine_deletes_them(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("controlplane.base.kubelet_files._SETTINGS", (str(tmp_path),))
+    monkeypatch.setattr("controlplane.base.agent_state.kubelet_files._SETTINGS", (str(tmp_path),))
     made = AgentConfig("n1", ("127.0.0.1:1",), tmp_path, listen="10.0.0.1:7413")
     assert made.collected_logs == Path("/var/log/quarterdeck/pods")
 

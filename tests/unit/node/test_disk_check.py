@@ -11,11 +11,11 @@ from unittest.mock import Mock
 import pytest
 
 from controlplane.api.nodes.node_pressure import set_pressure_conditions
-from controlplane.base.listener import bind_http
 from controlplane.diagnosis.symptoms import symptom_of
 from controlplane.diagnosis.workload import of_nodes
 from controlplane.kube.objects import SLOW_DISK
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.transport.ports.listener import bind_http
 from node.disk_check import DiskCheck
 from tests.e2e.support import wait_until
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.encoding import BATCH_FORMAT_VERSION
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
 from controlplane.base.rand import SeededRand
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage

@@ -8,8 +8,8 @@ from collections import deque
 import pytest
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.encoding import BATCH_FORMAT_VERSION, record_of
 from controlplane.base.errors import StatusError
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION, record_of
 from controlplane.base.rand import SeededRand
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Forward, RaftMessage

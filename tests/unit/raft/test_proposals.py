@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.base.encoding import BATCH_FORMAT_VERSION, record_of, request_id_of
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION, record_of, request_id_of
 from controlplane.base.limits import BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Proposal
 from controlplane.raft.proposals import Proposals, decode_batch

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.directories import disk_bytes
 from controlplane.base.errors import StorageError
+from controlplane.base.files.directories import disk_bytes
 from controlplane.raft import reserve as reserve_module
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import LogOwner, Wal

@@ -6,7 +6,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Sequence
 
-from controlplane.base.encoding import BATCH_FORMAT_VERSION
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from controlplane.base.encoding import BATCH_FORMAT_VERSION
+from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Command, Proposal

@@ -13,7 +13,7 @@ import pytest
 
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB
-from controlplane.base.restic_location import AUTHORITIES, prepared, repository_in
+from controlplane.client.restic.location import AUTHORITIES, prepared, repository_in
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.pki import Pki
 from controlplane.recovery.bucket import OPTIONS_VARIABLE, options_in, place_environment, s3_defaults

@@ -11,7 +11,7 @@ import pytest
 
 from controlplane.base.errors import StorageError
 from controlplane.base.limits import MIB
-from controlplane.base.restic import Restic, ResticError, repository_in
+from controlplane.client.restic.command import Restic, ResticError, repository_in
 from controlplane.recovery import object_store
 from controlplane.recovery.bucket import place_environment
 

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.etcd.cluster import LEAVE_CHANNEL, STAY
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.testing.replicas import InProcessReplicas

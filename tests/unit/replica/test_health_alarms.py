@@ -6,9 +6,9 @@ import urllib.error
 import urllib.request
 from asyncio import to_thread
 
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.limits import MIB
 from controlplane.replica import backend
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.replica.problems_support import raised
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from controlplane.api.rules import apiextensions
-from controlplane.base import cooperative
-from controlplane.base.process import uncollected
+from controlplane.base.loop import cooperative
+from controlplane.base.processes.process import uncollected
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.interface import NotFoundError

@@ -11,7 +11,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SeededRand
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.config import MemberConfig

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
 from controlplane.replica.pending_connections import PendingConnections
 from controlplane.transport.h2.server import H2Server
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.server import ServerOptions, listen
 from tests.unit.transport.h2.opening_support import answered, http
 from tests.unit.transport.h2.support import Client

@@ -9,8 +9,8 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import member, user
-from controlplane.base.revocations import REVOKED_NAMES_MAX, Revocations
+from controlplane.base.security.identity import member, user
+from controlplane.base.security.revocations import REVOKED_NAMES_MAX, Revocations
 from controlplane.etcd.kv import LocalKV
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.replica.revoked_names import RevocationFollower

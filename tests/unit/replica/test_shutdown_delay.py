@@ -12,8 +12,8 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
-from controlplane.base.options import split_address
-from controlplane.base.signals import STOP_S
+from controlplane.base.processes.options import split_address
+from controlplane.base.processes.signals import STOP_S
 from controlplane.replica.api_replicas import CHANNEL
 from controlplane.testing.replicas import InProcessReplicas
 from controlplane.transport.h2.connection import STOPPING

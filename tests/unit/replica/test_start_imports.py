@@ -19,7 +19,7 @@ from tests.ports import free_port
 _WAITS = (
     "aiohttp",
     "controlplane.recovery.backups",
-    "controlplane.base.pki",
+    "controlplane.base.security.pki",
     "controlplane.controllers",
     "controlplane.replica.etcd_backend",
     "controlplane.scheduler",

@@ -14,8 +14,8 @@ from aiohttp import web
 
 from controlplane.api.admission.webhook_calls import ANSWER_BYTES_MAX, WebhookCalls
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import node
 from controlplane.base.rand import SeededRand
+from controlplane.base.security.identity import node
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice

@@ -11,9 +11,9 @@ import aiohttp
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.identity import user
+from controlplane.base.security.identity import user
 from controlplane.rest.server import KubernetesApi
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.access.access_support import Gate
 
 MAY_I = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"

@@ -13,11 +13,11 @@ import pytest
 from controlplane.api.service import ResourceService
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code
-from controlplane.base.http import ObservabilityServer
 from controlplane.kube.errors import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput
 from controlplane.rest.server import KubernetesApi
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.support import Cluster, node, pod
 
 V5, V4 = "v5.channel.k8s.io", "v4.channel.k8s.io"

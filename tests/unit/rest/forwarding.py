@@ -16,14 +16,14 @@ from yarl import URL
 
 from controlplane.api.access.front_proxy import FrontProxy
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.identity import ADMINS, Identity, node, user
 from controlplane.base.rand import SeededRand
+from controlplane.base.security.identity import ADMINS, Identity, node, user
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.proxy import Proxy
 from controlplane.rest.server import KubernetesApi
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.access.access_support import Gate
 
 ROOT = user("root", (ADMINS,))

@@ -9,9 +9,9 @@ import aiohttp
 
 from controlplane.api.service import ResourceService
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
 from controlplane.pb.etcd.rpc_pb2 import CompactionRequest
 from controlplane.rest.server import KubernetesApi
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.support import Cluster
 
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 from prometheus_client import REGISTRY
 
-from controlplane.base.identity import ADMINS
+from controlplane.base.security.identity import ADMINS
 from tests.unit.api.access.access_support import READ_PODS, binding
 from tests.unit.api.support import config_map, pod
 from tests.unit.rest.access_support import MAY_I, MAY_THEY, PODS, WHO, Site, site

@@ -15,7 +15,6 @@ from aiohttp import web
 from controlplane.api import service
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.envelope import unpacked
 from controlplane.kube.users import Attributes, UserInfo
@@ -26,6 +25,7 @@ from controlplane.rest.audit import AuditInterceptor, AuditRecorder
 from controlplane.rest.audit_log import AuditLogFile
 from controlplane.rest.audit_policy import AuditPolicy
 from controlplane.rest.bodies import PROTOBUF
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.server import ServerOptions, listen, new_server
 from tests.unit.api.support import config_map, pod
 from tests.unit.rest.server_support import MAPS, Site

@@ -13,8 +13,8 @@ from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored import storage
-from controlplane.base import identity
 from controlplane.base.errors import StatusError
+from controlplane.base.security import identity
 from controlplane.kube.errors import ApiError
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.kube.objects import MIRROR_ANNOTATION

@@ -12,12 +12,12 @@ import pytest
 from aiohttp import web
 
 from controlplane.api.destinations import Destination, Destinations
-from controlplane.base import identity
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SeededRand
+from controlplane.base.security import identity
 from controlplane.kube.errors import ApiError
 from controlplane.rest import proxy, relay
 from controlplane.rest.links import LinkRewriter
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.access.access_support import ALICE
 from tests.unit.api.support import Cluster, node, pod, within
 from tests.unit.rest.forwarding import Front, echo, server_context, shout, started

@@ -11,8 +11,8 @@ from multidict import CIMultiDict
 
 from controlplane.api.destinations import Destination
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import node
-from controlplane.base.pki import Authority
+from controlplane.base.security.identity import node
+from controlplane.base.security.pki import Authority
 from controlplane.rest.relay import HttpRelay, Outgoing
 from controlplane.rest.upgrade import READ_BYTES
 

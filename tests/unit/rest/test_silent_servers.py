@@ -17,11 +17,11 @@ from multidict import CIMultiDict
 from controlplane.api.admission.webhook_calls import WebhookCalls
 from controlplane.api.destinations import Destination
 from controlplane.api.extensions.webhook_client import WebhookError
-from controlplane.base import peer_watch
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.rest import relay
 from controlplane.rest.relay import HttpRelay, Outgoing
+from controlplane.transport.ports import peer_watch
 from tests.fakes.silence import silence
 from tests.unit.rest.forwarding import Front, server_context, started
 

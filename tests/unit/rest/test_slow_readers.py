@@ -6,11 +6,11 @@ import json
 import aiohttp
 import pytest
 
-from controlplane.base import paced_port, paced_transport
 from controlplane.base.errors import Code
 from controlplane.kube.errors import UnavailableError
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecOutput, LogChunk
 from controlplane.rest import exec as exec_
+from controlplane.transport.ports import paced_port, paced_transport
 from tests.unit.rest.exec_support import V5, site
 
 __all__ = ["site"]

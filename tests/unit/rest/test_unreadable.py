@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.api.request import Request
 from controlplane.api.service import ResourceService
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.kube.errors import UnreadableError
 from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -334,6 +334,6 @@ def test_controllers_work_on_after_somebody_has_deleted_the_leader_key(quarterde
 
 
 def test_real_nodes_are_refused_on_another_system(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controlplane.base.system.is_linux", lambda: False)
+    monkeypatch.setattr("controlplane.base.host.system.is_linux", lambda: False)
     with pytest.raises(ValueError, match='nodes="real" needs Linux'):
         cluster(nodes="real")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.packages import NODE_PACKAGE, is_node_hidden, with_our_node
+from controlplane.base.processes.packages import NODE_PACKAGE, is_node_hidden, with_our_node
 
 PROGRAM = """
 {before}

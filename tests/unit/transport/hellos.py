@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, Hello
 from controlplane.transport.peer_connection import PROTOCOL_VERSION
 

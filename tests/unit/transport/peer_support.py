@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.encoding import record_of
+from controlplane.base.formats.encoding import record_of
 from controlplane.base.rand import SeededRand
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Forward, RaftMessage
 from controlplane.transport.peer import PeerAddress, PeerLinks

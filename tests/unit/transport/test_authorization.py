@@ -11,7 +11,7 @@ import pytest
 
 from controlplane.api.access.node_access import check_node_session, why_never_for_agent
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import ADMINS, Identity, member, node, user
+from controlplane.base.security.identity import ADMINS, Identity, member, node, user
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from controlplane.base.encoding import record_of
+from controlplane.base.formats.encoding import record_of
 from controlplane.base.limits import FRAME_BYTES_MAX
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal

@@ -14,10 +14,10 @@ import pytest
 from prometheus_client import REGISTRY
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import ADMINS, Identity, member, node, user
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.base.rand import SeededRand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.identity import ADMINS, Identity, member, node, user
+from controlplane.base.security.revocations import Revocations
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, Hello
 from controlplane.transport.peer import PeerAddress, PeerLinks
 from controlplane.transport.peer_connection import PROTOCOL_VERSION, encode

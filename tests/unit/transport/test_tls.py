@@ -18,8 +18,8 @@ from prometheus_client import REGISTRY
 
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import Identity, member, node, user
-from controlplane.base.pki import read_certificate, write_private, write_public
+from controlplane.base.security.identity import Identity, member, node, user
+from controlplane.base.security.pki import read_certificate, write_private, write_public
 from controlplane.local.pki import Pki
 from controlplane.transport.channel import new_channel
 from controlplane.transport.server import listen, new_server
@@ -113,7 +113,7 @@ async def test_a_certificate_is_not_parsed_again_for_each_request(pki: TestPki, 
     context = client_context(pki.files(user("alice")))
     async with serving(server_context(pki.files(member("r1")))) as (port, seen):
         await ask(port, context)
-        monkeypatch.setattr("controlplane.base.pki.read_certificate", None)
+        monkeypatch.setattr("controlplane.base.security.pki.read_certificate", None)
         await ask(port, context)
     assert seen.callers == [user("alice")] * 2
 

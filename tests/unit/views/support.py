@@ -9,8 +9,8 @@ from typing import Any
 
 from controlplane.api import service
 from controlplane.api.nodes.lineage import LineageGuard
+from controlplane.api.open_streams import OpenStreams
 from controlplane.base.clock import SystemClock, run_until_first
-from controlplane.base.open_streams import OpenStreams
 from controlplane.base.rand import SeededRand
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.inprocess import InProcessClient

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.pki import Authority
 from controlplane.base.rand import SeededRand
+from controlplane.base.security.pki import Authority
 from controlplane.client.informer import Informer
 from controlplane.kube.kinds import info_named
 from controlplane.kube.objects import MIRROR_ANNOTATION

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, form_warnings
 from controlplane.api.rules.core.quantities import round_up, validate_amount
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.field_errors import FieldErrors

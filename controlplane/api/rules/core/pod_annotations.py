@@ -9,7 +9,7 @@ from typing import Any, Final
 from controlplane.api.rules.core.pod_checks import all_containers, validate_relative_path
 from controlplane.api.rules.core.pod_scheduling import validate_tolerations
 from controlplane.api.rules.core.pod_security import validate_app_armor
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import MIRROR_ANNOTATION, containers_of

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final, NoReturn
 
 from controlplane.api.rules.core.config_map import validate_frozen_data
-from controlplane.base.json_limits import parse_json
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import MIB
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_config_key

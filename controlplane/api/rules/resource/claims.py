@@ -14,9 +14,9 @@ from controlplane.api.rules.resource.parts import (
     validate_configuration,
     validate_label,
 )
-from controlplane.base.regex import Steps
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain
+from controlplane.kube.regex import Steps
 from controlplane.kube.validation import validate_annotations, validate_labels
 from controlplane.pb.k8s.resource_v1_pb2 import (
     DeviceClaim,
@@ -48,7 +48,7 @@ __all__ = [
 ITEMS_MAX: Final = 32
 _ALTERNATIVES_MAX: Final = 8
 _EXPRESSION_BYTES_MAX: Final = 10 * 1024
-#: Budget for compiling the selectors of one object, in the steps of ``base.regex``.
+#: Budget for compiling the selectors of one object, in the steps of ``kube.regex``.
 _STEPS_MAX: Final = 2_000_000
 _NAME: Final = attrgetter("name")
 

@@ -14,8 +14,8 @@ import click
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
-from controlplane.base.restic import INSTALL_HINT, Restic, repository_in
 from controlplane.client.backup_objects import definitions, read_settings, write_settings
+from controlplane.client.restic.command import INSTALL_HINT, Restic, repository_in
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.qd.cli.backup.common import current_status, given_secret

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import list_backups
 from controlplane.kube.backups import (

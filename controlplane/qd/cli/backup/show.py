@@ -7,7 +7,7 @@ import json
 import click
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.text import printable
+from controlplane.base.formats.text import printable
 from controlplane.client.backup_objects import CLAIMS, OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
 from controlplane.client.storage_objects import read
 from controlplane.kube.backup_health import gaps_of, problems_of, summary_of

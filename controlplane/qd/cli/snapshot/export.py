@@ -10,7 +10,7 @@ import click
 
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
-from controlplane.base.presence import exists
+from controlplane.base.files.presence import exists
 from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.qd.cli.common import coroutine, err, fail
 from controlplane.qd.cli.global_options import given_namespace

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.base.presence import glob
+from controlplane.base.files.presence import glob
 from controlplane.client import ApiError, OperatorClient, UnavailableError
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.qd.cli.common import (

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import replace_file
+from controlplane.base.files.atomic_files import replace_file
 
 __all__ = ["Clocks", "library"]
 

@@ -34,9 +34,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.files.atomic_files import replace_file
+from controlplane.base.processes.options import split_address
 
 __all__ = ["KINDS", "STATS_S", "LinkShape", "Relay", "RelayFiles", "shape_of"]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.failure_timings import ADDRESS_LIFETIME_S
+from controlplane.base.timing.failure_timings import ADDRESS_LIFETIME_S
 from controlplane.network.commands import load_rules, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.netlink import replace_address

@@ -16,9 +16,9 @@ import aiohttp
 
 from controlplane.base.clock import Clock, next_tick, run_until_first, until_tick_s
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.options import split_address
-from controlplane.base.pki import write_private
+from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
+from controlplane.base.security.pki import write_private
 from controlplane.client import GrpcClient
 from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.network.conntrack import TrackedConnection, connections, open_netlink

@@ -12,7 +12,7 @@ from controlplane.api import service
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import Identity, user
+from controlplane.base.security.identity import Identity, user
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.handlers import HandlerTable, LocalContext
 from controlplane.transport.interceptors import StatusInterceptor

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controlplane.base.errors import StatusError
-from controlplane.base.identity import ADMINS, node, user
+from controlplane.base.security.identity import ADMINS, node, user
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd import rpc_pb2_grpc

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.identity import ADMINS, node, user
+from controlplane.base.security.identity import ADMINS, node, user
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from tests.unit.api.access.access_support import ALICE, PODS, Gate, RefusedError
 

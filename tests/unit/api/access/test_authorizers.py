@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.identity import node
+from controlplane.base.security.identity import node
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from tests.unit.api.access.access_support import Gate, RefusedError, binding

@@ -11,7 +11,7 @@ from controlplane.api.access.node_access import why_never_for_agent, why_not_for
 from controlplane.api.access.node_restriction import may_annotate, why_restricted
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
-from controlplane.base.identity import node
+from controlplane.base.security.identity import node
 from controlplane.client.interface import InvalidError
 from controlplane.network.plan import ADDRESS_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Node, Pod, PodStatus

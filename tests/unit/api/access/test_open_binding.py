@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
-from controlplane.base.identity import LIMITED, USERS, user
+from controlplane.base.security.identity import LIMITED, USERS, user
 from controlplane.kube.errors import InvalidError
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from controlplane.recovery.carry_over import carry_over

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.base.identity import node
+from controlplane.base.security.identity import node
 from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.handlers import LocalContext

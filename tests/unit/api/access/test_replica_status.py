@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.api.access.default_roles import ON_CALL
-from controlplane.base.identity import ADMINS, Identity, user
+from controlplane.base.security.identity import ADMINS, Identity, user
 from controlplane.pb.quarterdeck.v1 import operator_pb2 as pb
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc
 from controlplane.transport.authorization import AuthorizationInterceptor

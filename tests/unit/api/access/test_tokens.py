@@ -18,8 +18,8 @@ from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.service import add_services
 from controlplane.base.errors import Code
-from controlplane.base.identity import member
-from controlplane.base.revocations import SIGNING_KEYS, Revocations
+from controlplane.base.security.identity import member
+from controlplane.base.security.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node

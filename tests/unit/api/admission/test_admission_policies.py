@@ -13,7 +13,7 @@ import pytest
 from controlplane.api.cel.program import CelError
 from controlplane.api.extensions.admission_policy import conditions_of
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.base.identity import ADMINS
+from controlplane.base.security.identity import ADMINS
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import UserInfo
 from tests.unit.api.admission.admission_policies_support import (

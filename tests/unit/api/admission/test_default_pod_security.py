@@ -13,10 +13,10 @@ from chaos.faults import floods
 from controlplane.api import service
 from controlplane.api.codec import decode
 from controlplane.api.server import ApiServer
-from controlplane.base import sharing
 from controlplane.base.clock import SystemClock
-from controlplane.base.identity import ADMINS, Identity, node, user
-from controlplane.base.sharing import OWNER_ONLY_LABEL
+from controlplane.base.security import sharing
+from controlplane.base.security.identity import ADMINS, Identity, node, user
+from controlplane.base.security.sharing import OWNER_ONLY_LABEL
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.qd.cli import prometheus

@@ -12,7 +12,7 @@ import pytest
 
 from controlplane.api.cel.program import STEPS_MAX, CelError, EvaluationError, TooManyStepsError, compile_expression
 from controlplane.api.cel.types import BOOL, DYN, INT, STRING, ListSet, ObjectType, Type, list_of, map_of
-from controlplane.base.regex import Steps
+from controlplane.kube.regex import Steps
 from tests.unit.api.support import within
 
 THING = ObjectType(

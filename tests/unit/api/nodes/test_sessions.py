@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controlplane.api.nodes.pod_status import PodStatusWriter
-from controlplane.base import identity
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.security import identity
 from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.etcd import rpc_pb2 as etcd

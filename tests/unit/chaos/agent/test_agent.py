@@ -20,9 +20,9 @@ import yaml
 from chaos.agent.config import ChaosAgentConfig
 from chaos.agent.orders import Order
 from chaos.agent.server import ChaosAgentServer
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.local.procfs import stat_of
 from controlplane.pb.quarterdeck.v1 import chaos_pb2 as pb

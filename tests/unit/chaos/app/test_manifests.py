@@ -13,7 +13,7 @@ from chaos.app.manifests import Manifest, application_of
 from chaos.app.sources import read_application
 from chaos.workload.application import manifest
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import issued_by, read_certificate
+from controlplane.base.security.pki import issued_by, read_certificate
 from controlplane.kube.ingress_annotations import REDIRECT
 from tests.unit.chaos.app.shop import app, ingress, service, workload
 

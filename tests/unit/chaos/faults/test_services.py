@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster.proxies import ALL_PODS, caller_pods, why_no_orders
-from controlplane.base.directories import socket_address
+from controlplane.base.files.directories import socket_address
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan

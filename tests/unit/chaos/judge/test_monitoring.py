@@ -13,7 +13,7 @@ from chaos.judge.metrics import UNKNOWN_S, UNREPORTED
 from chaos.judge.verdict import TrialReport, judge_history
 from chaos.report.alerts import alert_chart, alert_facts
 from controlplane.base.errors import ConfigError
-from controlplane.base.markup import document
+from controlplane.base.formats.markup import document
 from tests.unit.chaos.judge.verdict_support import UNTOUCHED
 from tests.unit.chaos.stories import SECOND, Story
 

@@ -8,7 +8,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from chaos.report.chart import AxisScale, Chart
-from controlplane.base.markup import document, element
+from controlplane.base.formats.markup import document, element
 from tests.unit.chaos.report.parsed import parsed
 
 

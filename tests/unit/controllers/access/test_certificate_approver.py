@@ -17,9 +17,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.base.identity import kubelet
-from controlplane.base.pki import Authority, read_certificate
 from controlplane.base.rand import SeededRand
+from controlplane.base.security.identity import kubelet
+from controlplane.base.security.pki import Authority, read_certificate
 from controlplane.controllers.access.certificate_approver import CertificateApprover
 from controlplane.controllers.access.certificate_signer import (
     CLIENT_SIGNER,

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import user
-from controlplane.base.pki import Authority, read_certificate
+from controlplane.base.security.identity import user
+from controlplane.base.security.pki import Authority, read_certificate
 from controlplane.controllers.access.certificate_signer import CLIENT_SIGNER, REQUESTS, CertificateSigner
 from controlplane.kube.encoding.unstructured import fields_of
 from tests.unit.controllers import real_api_support

@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.nodes.session_table import SessionTable
-from controlplane.base.failure_timings import KUBELET_LEASE_S, MOVING_SLACKS, VOLUME_FENCE_S, heartbeat_interval_s
+from controlplane.base.timing.failure_timings import (
+    KUBELET_LEASE_S,
+    MOVING_SLACKS,
+    VOLUME_FENCE_S,
+    heartbeat_interval_s,
+)
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport, SessionReportAck
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship

@@ -7,9 +7,9 @@ from typing import Any
 
 from controlplane.api import tables
 from controlplane.api.registry import built_in
-from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.errors import Code
 from controlplane.client.interface import NotFoundError
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.controllers.workloads.podautoscaler import PodAutoscaler
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
-from controlplane.base.autoscaler_settings import AutoscalerSettings
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.controllers.workloads.podautoscaler_decide import ScaleDecision, Timers, decide, decide_by_range
 from controlplane.controllers.workloads.podautoscaler_history import Recommendation, ReplicaChange, ScaleHistory
 from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, MetricSample, TargetState

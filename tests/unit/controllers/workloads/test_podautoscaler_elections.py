@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.cooperative import STEPS_A_PASS
 from controlplane.base.errors import Code
+from controlplane.base.loop.cooperative import STEPS_A_PASS
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers

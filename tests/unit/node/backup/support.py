@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.restic import Restic
+from controlplane.client.restic.command import Restic
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveResult, SaveVolumes
 from node.backup import pause

@@ -22,7 +22,7 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.limits import MIB
-from controlplane.base.restic import Restic, ResticError
+from controlplane.client.restic.command import Restic, ResticError
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume, SavedVolume, SaveResult, SaveVolumes
 from node.backup import hooks, quiescing, reading
 from node.backup.copying import VolumeCopy, volume_copy

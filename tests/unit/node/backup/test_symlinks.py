@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.restic import Restic
+from controlplane.client.restic.command import Restic
 from node.backup.saving import VolumeUsers
 from tests.unit.node.backup.support import WritingPod
 

@@ -11,8 +11,8 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.base.restic import Restic, ResticError, repository_in
 from controlplane.client import backup_upkeep
+from controlplane.client.restic.command import Restic, ResticError, repository_in
 from controlplane.kube.backups import FENCE_S
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ReadBackups, RestoreVolume, VolumeJob, VolumeJobStatus

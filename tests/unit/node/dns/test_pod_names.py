@@ -41,7 +41,7 @@ class Names:
 
 @pytest.fixture
 def names(tmp_path: Path, layout: Layout, monkeypatch: pytest.MonkeyPatch) -> Names:
-    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 0)  # the DNS server has port 53
+    monkeypatch.setattr("controlplane.base.host.low_ports.first_allowed", lambda: 0)  # the DNS server has port 53
     return Names(tmp_path, layout)
 
 

@@ -99,7 +99,7 @@ def test_what_a_volume_brings_is_not_covered(layout: Layout, etc: Path, pod: Pod
 def test_only_a_pod_with_its_own_network_asks_a_dns_server_on_a_moved_port(
     layout: Layout, etc: Path, pod: Pod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 1024)
+    monkeypatch.setattr("controlplane.base.host.low_ports.first_allowed", lambda: 1024)
     shared = files(layout, etc, pod, "127.40.1.1", own_network=False)
     assert (shared["/etc/resolv.conf"].split()[1], "cart" in shared["/etc/hosts"]) == ("192.0.2.1", True)
     (layout.etc("uid-a") / "resolv.conf.image").unlink()  # as for a new pod
@@ -113,7 +113,7 @@ def test_a_container_of_each_kind_has_its_own_resolvers_in_one_pod(
     layout: Layout, etc: Path, pod: Pod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.dns.pod_names._ONE_BY_ONE", True)
-    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 0)
+    monkeypatch.setattr("controlplane.base.host.low_ports.first_allowed", lambda: 0)
     names = PodNames(layout, lambda: "127.40.1.1", etc)
     found = [names.make(pod, "127.128.0.2", [], has_image=has_image) for has_image in (False, True)]
     mounts = [next(mount for mount in made if mount.path.endswith("resolv.conf")) for made in found]
@@ -124,7 +124,7 @@ def test_a_pod_of_an_agent_without_moved_ports_keeps_resolving_services(
     layout: Layout, etc: Path, pod: Pod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: after an upgrade, such pods lost the Services in /etc/hosts, but could not reach the DNS server."""
-    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 1024)
+    monkeypatch.setattr("controlplane.base.host.low_ports.first_allowed", lambda: 1024)
     layout.pod_network("uid-a").touch()
     before = files(layout, etc, pod, "", own_network=False)
     assert "cart" in before["/etc/hosts"]

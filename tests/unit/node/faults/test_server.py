@@ -18,7 +18,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.directories import socket_address
+from controlplane.base.files.directories import socket_address
 from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.dns import dns_message as dns

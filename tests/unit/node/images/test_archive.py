@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.compression import compress
+from controlplane.base.formats.compression import compress
 from node.images.archive import ArchivedImage, ArchiveError, DiskRoom, open_archive
 from node.images.platforms import platform_here
 from tests.unit.node.images.support import Made, digest, save, tar, write_layout

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from controlplane.base.compression import compress
+from controlplane.base.formats.compression import compress
 from node.images.__main__ import main
 from node.images.archive import DiskRoom, open_archive
 from tests.unit.node.images.support import Made, digest, layer, save, tar, write_layout

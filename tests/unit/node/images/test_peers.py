@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.base import identity
 from controlplane.base.rand import SeededRand
+from controlplane.base.security import identity
 from controlplane.client.interface import ListResult
 from controlplane.local.pki import Pki
 from controlplane.pb.k8s import core_v1_pb2 as core

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.compression import compress
+from controlplane.base.formats.compression import compress
 from node.images.archive import ArchiveError, DiskRoom
 from node.images.unpack import resolve_inside, unpack
 from tests.unit.node.images.support import digest, directory, link, tar

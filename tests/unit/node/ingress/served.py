@@ -16,8 +16,8 @@ import aiohttp
 from aiohttp import web
 
 from controlplane.base.errors import Code
-from controlplane.base.identity import node
-from controlplane.base.pki import Authority, read_certificate
+from controlplane.base.security.identity import node
+from controlplane.base.security.pki import Authority, read_certificate
 from controlplane.client.interface import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.directories import remove_tree
+from controlplane.base.files.directories import remove_tree
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.rules.static_pods import StaticPods
 from tests.unit.node.kubelet.pods_support import Machine

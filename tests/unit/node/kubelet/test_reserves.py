@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.directories import disk_bytes
-from controlplane.base.preallocation import preallocate
+from controlplane.base.files.directories import disk_bytes
+from controlplane.base.files.preallocation import preallocate
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.consumption import Consumption
 from node.kubelet.eviction import Evictions

@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from controlplane.base.lineage import agent_trace, release_agent
+from controlplane.base.agent_state.lineage import agent_trace, release_agent
 from node.layout import Layout
 from node.link import lineage as module
 from node.link.lineage import OwnLineage

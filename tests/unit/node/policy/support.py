@@ -7,7 +7,7 @@ from typing import Any
 
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.base.atomic_files import replace_file
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.kube.labels import Labels, selector_matches_labels
 from controlplane.kube.network_policies import PeerGroup, as_network_policy, peer_groups
 from controlplane.network.isolation import IsolatedPods, isolate_pods

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from controlplane.base.directories import unmount_below
+from controlplane.base.files.directories import unmount_below
 from controlplane.pb.k8s.core_v1_pb2 import Capabilities, Container, ImageVolumeSource, Pod, SecurityContext
 from controlplane.qd.local_cluster.containerd_image import find_busybox
 from node.kubelet.pod_status import ContainerView, PodState, build_status

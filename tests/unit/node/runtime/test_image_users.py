@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.base import subordinate_ids
-from controlplane.base.subordinate_ids import SubordinateIds
+from controlplane.base.host import subordinate_ids
+from controlplane.base.host.subordinate_ids import SubordinateIds
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSecurityContext, PodSpec
 from node.images.container import switched_user
 from node.images.store import Image

@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.base import kernel
 from controlplane.base.clock import SystemClock
+from controlplane.base.host import kernel
 from controlplane.base.rand import SystemRand
 from node.runtime import keeper_link
 from node.runtime.base import ContainerConfig, ContainerState, CreateError

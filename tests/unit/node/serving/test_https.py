@@ -18,9 +18,8 @@ from aiohttp import web
 
 from controlplane.api.nodes import agents
 from controlplane.base.clock import ManualClock, SystemClock
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.identity import ADMINS, USERS, Identity, member, node, user
-from controlplane.base.pki import read_certificate
+from controlplane.base.security.identity import ADMINS, USERS, Identity, member, node, user
+from controlplane.base.security.pki import read_certificate
 from controlplane.client import reviews
 from controlplane.local.ports import free_port
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
@@ -29,6 +28,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from controlplane.replica.backend import certificate_behind
 from controlplane.rest.server import KubernetesApi
 from controlplane.transport.channel import ChannelOptions, new_channel
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.tls import Reloader, caller_of, client_context
 from node.kubelet.usage import UsageMeter
 from node.layout import Layout

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from controlplane.api.access.node_access import why_not_for_agent
 from controlplane.base.errors import StatusError
-from controlplane.base.identity import node
 from controlplane.base.rand import SeededRand
+from controlplane.base.security.identity import node
 from controlplane.client.interface import InvalidError, ListResult
 from controlplane.client.typed import TypedClient
 from controlplane.kube.encoding.unstructured import fields_of, set_fields

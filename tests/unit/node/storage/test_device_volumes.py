@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.directories import mounted_devices, remove_tree, unmount_below
+from controlplane.base.files.directories import mounted_devices, remove_tree, unmount_below
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.qd.machine.uninstall import delete_data
 from node.kubelet.container_config import ContainerConfigs

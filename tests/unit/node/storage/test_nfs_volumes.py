@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.directories import is_mounted, unmount_below
+from controlplane.base.files.directories import is_mounted, unmount_below
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
 from node.storage.nfs_volumes import NfsExport, release_nfs

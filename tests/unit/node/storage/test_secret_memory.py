@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base import memory_links
-from controlplane.base.directories import unmount_below
+from controlplane.base.files import memory_links
+from controlplane.base.files.directories import unmount_below
 from controlplane.pb.k8s.core_v1_pb2 import Secret
 from node.layout import read_json, write_json
 from node.runtime.environments import save_record, with_environment

@@ -13,8 +13,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from controlplane.base.directories import unmount_below
 from controlplane.base.errors import Code
+from controlplane.base.files.directories import unmount_below
 from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Secret
 from node.layout import UnsafeNameError
@@ -23,7 +23,7 @@ from node.storage import memory_volumes
 from node.storage.memory_volumes import release_memory
 from node.storage.pod_sources import ApiSources, BoundVolume
 from node.storage.volumes import PodVolumes, VolumeError, mounts_of
-from tests.unit.base.directories_support import deep_tree
+from tests.unit.base.files.directories_support import deep_tree
 from tests.unit.node.storage.volumes_support import FACTS, Objects, Volumes
 
 

@@ -21,7 +21,6 @@ from controlplane.api.codec import from_dict
 from controlplane.api.server import ApiServer
 from controlplane.api.service import ResourceService
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.client.http_client import HttpClient
 from controlplane.client.inprocess import InProcessClient
@@ -36,6 +35,7 @@ from controlplane.qd.cli.main import cli
 from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.fakes.raft import FakeRaft
 
 __all__ = ["Rig", "save"]

@@ -11,8 +11,8 @@ import pytest
 import yaml
 from click.testing import CliRunner, Result
 
-from controlplane.base import identity
-from controlplane.base.pki import issued_by, read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import issued_by, read_certificate
 from controlplane.local.pki import Pki
 from controlplane.qd.cli.main import cli
 from controlplane.qd.local_cluster.cluster import LocalCluster

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.qd.cli.main import cli
 from controlplane.transport.tls import Reloader, client_context, server_context

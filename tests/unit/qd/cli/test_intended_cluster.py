@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from chaos.ctk.calls import on_trial
-from controlplane.base import identity
 from controlplane.base.errors import ConfigError
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.qd.cli import kubeconfig_check

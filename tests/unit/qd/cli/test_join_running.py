@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.qd.cli import join, server
 from controlplane.qd.machine import reconfigure, trial, unit
 from controlplane.qd.machine.settings import MachineSettings

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from controlplane.base import identity
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.pki import Certificate, read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import Certificate, read_certificate
 from controlplane.client.backup_objects import read_settings, write_settings
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.pki import Pki

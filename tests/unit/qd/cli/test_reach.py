@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.identity import member, user
+from controlplane.base.security.identity import member, user
 from controlplane.qd.cli import common, reach
 from controlplane.qd.cli.reach import _why_not_trusted, is_about_tls, obstacle
 from controlplane.qd.local_cluster.cluster import LocalCluster

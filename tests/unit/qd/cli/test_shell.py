@@ -21,7 +21,6 @@ from controlplane.api.operator import OperatorService
 from controlplane.api.server import ApiServer
 from controlplane.api.service import ResourceService, add_services
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.etcd.kv import LocalKV
@@ -32,6 +31,7 @@ from controlplane.qd.cli.status import gather
 from controlplane.qd.machine import status
 from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.server import listen, new_server
 from tests.fakes.raft import FakeRaft
 from tests.unit.qd.cli.manifests import CONFIG, NODE, pod

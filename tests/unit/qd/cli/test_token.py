@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.qd.cli import token as command
 from controlplane.qd.machine.api_address import uncertified

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base import subordinate_ids
 from controlplane.base.clock import ManualClock, SystemClock
-from controlplane.base.user_namespaces import explain
+from controlplane.base.host import subordinate_ids
+from controlplane.base.host.user_namespaces import explain
 from controlplane.local.pki import Pki
 from controlplane.network.commands import NetworkError
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork

@@ -8,8 +8,8 @@ import shutil
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.pki import Authority
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.pki import Authority
+from controlplane.base.security.revocations import Revocations
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.qd.doctor.check import Host
 from controlplane.qd.doctor.checkup import check_up, role_of_machine

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from controlplane.base import identity
+from controlplane.base.security import identity
 from controlplane.local.pki import Pki
 from controlplane.qd.cli.main import cli
 

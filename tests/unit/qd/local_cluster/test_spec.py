@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
+from controlplane.base.processes.options import split_address
 from controlplane.qd.local_cluster.spec import LINKS_NODES_MAX, NODES_MAX, ClusterSpec, plan
 
 

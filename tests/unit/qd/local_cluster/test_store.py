@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base import identity
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.local.processes import ProcessError
 from controlplane.qd.local_cluster import etcd
 from controlplane.qd.local_cluster.cluster import LocalCluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.revocations import Revocations
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.qd.machine.cluster import JoinedReplica
 from controlplane.qd.machine.maintenance_lock import MaintenanceError

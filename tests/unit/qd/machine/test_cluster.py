@@ -7,10 +7,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
-from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.client.members_client import MembersClient
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.pb.etcd import rpc_pb2

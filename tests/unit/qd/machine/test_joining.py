@@ -19,15 +19,15 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from controlplane.base import identity
-from controlplane.base.atomic_files import write_private
+from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.clock import SystemClock
-from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.identity import IdentityKind
-from controlplane.base.pki import Authority, read_certificate
+from controlplane.base.files.atomic_files import write_private
 from controlplane.base.rand import SeededRand
-from controlplane.base.revocations import Revocations
+from controlplane.base.security import identity
+from controlplane.base.security.identity import IdentityKind
+from controlplane.base.security.pki import Authority, read_certificate
+from controlplane.base.security.revocations import Revocations
 from controlplane.local.pki import Pki
 from controlplane.qd.machine import newcomer
 from controlplane.qd.machine.cluster import JoinedReplica

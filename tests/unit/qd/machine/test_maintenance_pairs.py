@@ -14,8 +14,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from controlplane.base.process import version
-from controlplane.base.revocations import SIGNING_KEYS
+from controlplane.base.processes.process import version
+from controlplane.base.security.revocations import SIGNING_KEYS
 from controlplane.client import ApiError
 from controlplane.diagnosis.maintenance import LOCK_TTL_S, MaintenanceKind
 from controlplane.local.pki import Pki

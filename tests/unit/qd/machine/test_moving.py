@@ -13,9 +13,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from controlplane.base import identity
 from controlplane.base.clock import SystemClock
-from controlplane.base.pki import read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.local.pki import Pki
 from controlplane.qd.cli.join import continue_as
 from controlplane.qd.machine import life

@@ -11,9 +11,9 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import user
-from controlplane.base.pki import Authority
-from controlplane.base.revocations import Revocations
+from controlplane.base.security.identity import user
+from controlplane.base.security.pki import Authority
+from controlplane.base.security.revocations import Revocations
 from controlplane.local.pki import Pki
 from controlplane.qd.machine.backups import ClusterKeys
 from controlplane.qd.machine.rotation import Rotation, RotationStep, follow_rotation, position_of

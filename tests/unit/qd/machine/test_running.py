@@ -17,10 +17,10 @@ from typing import cast
 import pytest
 
 from controlplane.__main__ import main as replica
-from controlplane.base import identity
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.local.environment import environment
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
@@ -260,7 +260,7 @@ async def test_a_full_disk_does_not_end_the_pods(tmp_path: Path, monkeypatch: py
         running._start(REPLICA, ["/bin/sh", "-c", "echo has served"])
         wait_until(lambda: running.processes.pid(REPLICA) is None, 60)
         clock.now_s += 60
-        monkeypatch.setattr("controlplane.base.log_files.LOG_BYTES_MAX", 1)
+        monkeypatch.setattr("controlplane.base.files.log_files.LOG_BYTES_MAX", 1)
         monkeypatch.setattr(shutil, "copyfile", full)
         monkeypatch.setattr(running.processes, "enlist", full)
         watching = asyncio.create_task(running.watch())

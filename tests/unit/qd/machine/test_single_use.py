@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from controlplane.base.errors import Code
-from controlplane.base.revocations import token_name
+from controlplane.base.security.revocations import token_name
 from controlplane.client.interface import UnavailableError
 from controlplane.local.pki import Pki
 from controlplane.qd.machine.revoking import join_tokens, load_revocations, revoke_tokens, use_token, valid_tokens

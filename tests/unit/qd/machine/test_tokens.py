@@ -9,9 +9,9 @@ import pytest
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import Authority
 from controlplane.base.rand import SeededRand
-from controlplane.base.revocations import JOIN_TOKENS, Revocations
+from controlplane.base.security.pki import Authority
+from controlplane.base.security.revocations import JOIN_TOKENS, Revocations
 from controlplane.client.etcd_client import Acknowledged, Outcome
 from controlplane.local.pki import Pki
 from controlplane.pb.etcd import kv_pb2, rpc_pb2

@@ -13,10 +13,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from controlplane.base import identity
+from controlplane.base.agent_state.volume_notes import note_volume
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.volume_notes import note_volume
+from controlplane.base.security import identity
 from controlplane.local.environment import environment
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError

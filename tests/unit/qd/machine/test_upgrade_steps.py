@@ -19,8 +19,7 @@ import click
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.http import ObservabilityServer
-from controlplane.base.process import version
+from controlplane.base.processes.process import version
 from controlplane.base.releases import PREVIOUS
 from controlplane.diagnosis.maintenance import LOCK_KEY
 from controlplane.kube.errors import bad_request
@@ -36,6 +35,7 @@ from controlplane.qd.machine.upgrade_steps import UpgradeCaller, _agent_alone, _
 from controlplane.qd.old_access.grants import Grant, set_label
 from controlplane.replica.moving.saved import save_access
 from controlplane.rest.discovery import release as kubernetes_release
+from controlplane.transport.ports.http import ObservabilityServer
 from tests.e2e.support import wait_until
 from tests.fakes.api import FakeApi
 from tests.unit.local.support import script as executable

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock
 import pytest
 import yaml
 
-from controlplane.base import identity
-from controlplane.base.pki import read_certificate
+from controlplane.base.security import identity
+from controlplane.base.security.pki import read_certificate
 from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.local.pki import Pki
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse

@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.base.identity import user
+from controlplane.base.security.identity import user
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.qd.old_access.old_cluster import OldCluster
 from controlplane.qd.old_access.pod_security import find_pods_refused_by_default

@@ -11,8 +11,8 @@ import pytest
 
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.server import ApiServer
-from controlplane.base.identity import user
 from controlplane.base.rand import SeededRand
+from controlplane.base.security.identity import user
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import Attributes, UserInfo, user_named
 from controlplane.local.pki import Pki

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from controlplane.base.identity import ADMINS, LIMITED, USERS, user
+from controlplane.base.security.identity import ADMINS, LIMITED, USERS, user
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest
 from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRoleBinding
 from controlplane.qd.old_access.old_cluster import OldCluster

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.base.restic import repository_in
+from controlplane.client.restic.command import repository_in
 from controlplane.controllers.backups.agents import GATEWAY, AgentJobs
 from controlplane.kube.backups import BackupSettings
 from controlplane.pb.k8s.core_v1_pb2 import Node

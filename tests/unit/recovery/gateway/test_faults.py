@@ -14,7 +14,7 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import StorageError
 from controlplane.base.rand import SystemRand
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 from controlplane.pb.quarterdeck.internal.v1.backup_gateway_pb2 import GatewayJobs
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume, SavedVolume, VolumeJob
 from controlplane.recovery import object_store

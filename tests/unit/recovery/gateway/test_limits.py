@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from controlplane.base import compression
 from controlplane.base.clock import ManualClock
+from controlplane.base.formats import compression
 from controlplane.base.limits import MIB
 from controlplane.base.rand import SystemRand
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 from controlplane.kube.backups import JOB_WAITS
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1.backup_gateway_pb2 import GatewayJobs

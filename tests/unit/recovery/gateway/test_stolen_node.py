@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base import compression
 from controlplane.base.errors import StorageError
+from controlplane.base.formats import compression
 from controlplane.base.limits import MIB
-from controlplane.base.restic import ResticError
+from controlplane.client.restic.command import ResticError
 from controlplane.recovery.gateway.repository import VolumeRepository
 from controlplane.recovery.gateway.restic_format import DATA, TREE
 from tests.unit.recovery.gateway.site import OWN, SECRET, Site, blob_of, tree_of

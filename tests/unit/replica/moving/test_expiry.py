@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.base.pki import Authority
+from controlplane.base.security.pki import Authority
 from controlplane.external.config import StoreConfig
 from controlplane.replica.moving.expiry import expiry_findings
 

@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.http import ObservabilityServer
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.frames import FrameKind
 from controlplane.transport.h2.headers import literal
 from controlplane.transport.h2.server import H2Server
+from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.server import ServerOptions, listen
 from controlplane.transport.tls import Reloader
 from tests.unit.transport.h2.support import Client, Services

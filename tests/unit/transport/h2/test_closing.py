@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from controlplane.base import paced_transport
-from controlplane.base.listener import bind
-from controlplane.base.paced_port import PacedPort
 from controlplane.transport.h2 import connection, frames
 from controlplane.transport.h2.frames import PREFACE, FrameKind
 from controlplane.transport.h2.server import H2Server
+from controlplane.transport.ports import paced_transport
+from controlplane.transport.ports.listener import bind
+from controlplane.transport.ports.paced_port import PacedPort
 from controlplane.transport.server import listen, new_server
 from tests.unit.transport.h2.support import Services, call
 

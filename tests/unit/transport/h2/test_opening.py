@@ -15,7 +15,7 @@ import uvloop
 from prometheus_client import REGISTRY
 
 from controlplane.base.clock import ManualClock, SystemClock
-from controlplane.base.identity import member, user
+from controlplane.base.security.identity import member, user
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.frames import FrameKind
 from controlplane.transport.h2.headers import literal, status_field
@@ -255,7 +255,7 @@ async def test_the_silent_are_bounded_in_number_and_in_time() -> None:
 
 
 async def test_a_request_head_that_never_ends_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controlplane.base.http._NEXT_REQUEST_S", 0.01)
+    monkeypatch.setattr("controlplane.transport.ports.http._NEXT_REQUEST_S", 0.01)
     async with running() as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port.port)
         writer.write(b"GET /version HTTP/1.1\r\nhost:")

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.base import user_namespaces
+from controlplane.base.host import user_namespaces
 from controlplane.kube.protections import Protection
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec
 from node.runtime import procs
