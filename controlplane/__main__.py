@@ -27,7 +27,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
 from controlplane.base.security.plaintext import insecure_option
 from controlplane.controllers.autoscaler_settings import AutoscalerSettings, autoscaler_options
-from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
+from controlplane.external_etcd.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
 from controlplane.raft.reserve import RESERVE_BYTES
 from controlplane.recovery.config import INTERVAL_MS, KEEP, SNAPSHOT_EVERY, BackupConfig, KeepRules, parse_age_s
 from controlplane.replica.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster

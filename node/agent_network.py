@@ -31,9 +31,9 @@ from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkErr
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.policy_gate import FOLDER_VARIABLE, NodePolicies, PolicyGate, frontend_key, policy_folder
 from controlplane.network.stand_in import ProxyStandIn
+from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
-from controlplane.views.node_view import NodeView
 from node.address_report import AddressReporter, own_networks
 from node.config import AgentConfig
 from node.dns.cluster_names import ClusterNames

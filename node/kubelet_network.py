@@ -47,11 +47,11 @@ from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address, policy_table
+from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.tls import Reloader, TlsFiles
-from controlplane.views.node_view import NodeView
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer
 from node.dns.pod_names import host_resolver

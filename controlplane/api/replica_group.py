@@ -1,7 +1,7 @@
 """The group of control-plane processes, as the API layer sees it. This module contains only the protocol.
 
 Raft's handle implements it where the replicas hold the state themselves.
-:class:`~controlplane.external.group.ExternalGroup` implements it where an etcd cluster holds the state.
+:class:`~controlplane.external_etcd.group.ExternalGroup` implements it where an etcd cluster holds the state.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from controlplane.envtest import control_plane
 from controlplane.envtest.etcd import DATA_DIR_PATH
 from controlplane.envtest.flags import ServerFlags
 from controlplane.envtest.lifetime import is_orphan, remove_if_temporary, report
-from controlplane.external.config import SCHEME, StoreConfig
+from controlplane.external_etcd.config import SCHEME, StoreConfig
 
 __all__ = ["main"]
 

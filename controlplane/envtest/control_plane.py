@@ -28,7 +28,7 @@ from controlplane.envtest.first_objects import create_first_objects
 from controlplane.envtest.flags import ServerFlags, read_flags
 from controlplane.envtest.lifetime import POLL_S, is_orphan
 from controlplane.envtest.plugins import add_plugins
-from controlplane.external.config import StoreConfig
+from controlplane.external_etcd.config import StoreConfig
 from controlplane.kube.errors import NotFoundError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence, GetRequest
 from controlplane.raft.config import MemberConfig

@@ -11,7 +11,7 @@ from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.replica.app import App
 from controlplane.testing.nodes import SimulatedAgentCalls, SimulatedNode
-from controlplane.testing.played import SimulatedBehaviour
+from controlplane.testing.simulated_containers import SimulatedBehaviour
 
 __all__ = ["ClusterNodes"]
 

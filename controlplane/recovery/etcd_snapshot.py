@@ -18,7 +18,7 @@ from controlplane.api.registry import BUILT_IN, Kind, kind_of_resource
 from controlplane.api.stored import places, storage
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
-from controlplane.external.keys import RECORD_KEY, is_portable
+from controlplane.external_etcd.keys import RECORD_KEY, is_portable
 from controlplane.kube.errors import UnreadableError
 from controlplane.pb.etcd import auth_pb2
 from controlplane.pb.etcd.kv_pb2 import KeyValue

@@ -14,8 +14,8 @@ from controlplane.api.stored.objects import delete_op, put_op
 from controlplane.base.clock import Clock
 from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
 from controlplane.base.loop.cooperative import in_steps
-from controlplane.external.keys import TICK_KEYS, is_portable, own_pages
-from controlplane.external.mirror import Mirror
+from controlplane.external_etcd.keys import TICK_KEYS, is_portable, own_pages
+from controlplane.external_etcd.mirror import Mirror
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Command, Proposal

@@ -19,7 +19,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from controlplane.api.open_streams import OpenStreams
-from controlplane.api.operator import OperatorService
+from controlplane.api.operator_service import OperatorService
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
@@ -37,7 +37,7 @@ from controlplane.etcd.integrity import CorruptMemberError, Integrity
 from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.metrics import StateMetrics
 from controlplane.etcd.restore import LiveRestore
-from controlplane.external.config import StoreConfig
+from controlplane.external_etcd.config import StoreConfig
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, operator_pb2, operator_pb2_grpc
 from controlplane.raft.config import RaftConfig, make_members

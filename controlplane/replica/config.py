@@ -20,7 +20,7 @@ from controlplane.base.processes.options import RETENTION_DEFAULT_S, parse_reten
 from controlplane.base.security.plaintext import INSECURE_FLAG, check_loopback
 from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.controllers.controller_choice import ControllerChoice
-from controlplane.external.config import LEASE_TTL_S, StoreConfig
+from controlplane.external_etcd.config import LEASE_TTL_S, StoreConfig
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig
 from controlplane.recovery.config import BackupConfig

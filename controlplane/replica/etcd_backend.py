@@ -1,4 +1,4 @@
-"""Connects the parts of ``controlplane.external``, for a replica whose store is an existing etcd cluster."""
+"""Connects the parts of ``controlplane.external_etcd``, for a replica whose store is an existing etcd cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import grpc
 from prometheus_client.registry import Collector
 
 from controlplane.api.open_streams import OpenStreams
-from controlplane.api.operator import replica_status
+from controlplane.api.operator_service import replica_status
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.processes.process import Check
@@ -18,17 +18,17 @@ from controlplane.base.rand import Rand
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.replicas import too_old
 from controlplane.etcd.compaction import PeriodicCompactor
-from controlplane.external import metrics
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.continuity import Continuity
-from controlplane.external.group import ExternalGroup
-from controlplane.external.kv import RemoteKV
-from controlplane.external.mirror import Mirror
-from controlplane.external.mirrored_kv import MirroredKV, refuses_credentials
-from controlplane.external.replicas import SERVICE_NAME
-from controlplane.external.services import EtcdServices, ExternalOperator
-from controlplane.external.survey import EtcdSurvey
+from controlplane.external_etcd import metrics
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.continuity import Continuity
+from controlplane.external_etcd.group import ExternalGroup
+from controlplane.external_etcd.kv import RemoteKV
+from controlplane.external_etcd.mirror import Mirror
+from controlplane.external_etcd.mirrored_kv import MirroredKV, refuses_credentials
+from controlplane.external_etcd.replicas import SERVICE_NAME
+from controlplane.external_etcd.services import EtcdServices, ExternalOperator
+from controlplane.external_etcd.survey import EtcdSurvey
 from controlplane.pb.quarterdeck.internal.v1 import peers_pb2, peers_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, operator_pb2
 from controlplane.recovery.mirror_log import MirrorLog

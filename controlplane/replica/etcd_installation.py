@@ -1,7 +1,7 @@
 """Keeps the installation (``store.key_classes``) through a restore of an external etcd, which rewinds every key.
 
 Each replica has a copy: in its mirror, and in a file of its data directory. The first replica that notices the restore
-writes its copy back. No replica uses etcd before that has ended; see ``external.continuity``.
+writes its copy back. No replica uses etcd before that has ended; see ``external_etcd.continuity``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.base.files.atomic_files import replacing
 from controlplane.diagnosis.timeline import STORE_PREFIX, key_of
-from controlplane.external.config import INSTALLATION_FILE
-from controlplane.external.connection import RawCall
-from controlplane.external.mirror import Mirror
+from controlplane.external_etcd.config import INSTALLATION_FILE
+from controlplane.external_etcd.connection import RawCall
+from controlplane.external_etcd.mirror import Mirror
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader

@@ -1,4 +1,4 @@
-"""The replica's side of ``quarterdeck.internal.v1.Views``, which sends each node its view (``controlplane.views``)."""
+"""The replica's side of ``quarterdeck.internal.v1.Views``, which sends each node its view (``controlplane.node_views``)."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.calls import ResourceCalls
+from controlplane.node_views.ingress_secrets import IngressSecretVersions
+from controlplane.node_views.pod_objects import PodObjectIndex
+from controlplane.node_views.publisher import ViewPublisher
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
 from controlplane.store.kv import KVStore
 from controlplane.transport.tls import caller_of
-from controlplane.views.ingress_secrets import IngressSecretVersions
-from controlplane.views.pod_objects import PodObjectIndex
-from controlplane.views.publisher import ViewPublisher
 
 __all__ = ["ViewService"]
 

@@ -1,7 +1,7 @@
 """KVStore: the protocol by which the API layer uses the store, with etcd's own messages and semantics.
 
 There are two implementations: this project's own replica (``etcd.kv``, with Raft and the store), and an existing etcd
-cluster (``external.mirrored_kv``). Every method raises StatusError with etcd's code and text.
+cluster (``external_etcd.mirrored_kv``). Every method raises StatusError with etcd's code and text.
 If the outcome of a write is unknown, the error has ``unknown_outcome=True``.
 """
 

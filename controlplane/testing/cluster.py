@@ -29,8 +29,8 @@ from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.guard import Guard, memory_folder
 from controlplane.testing.kubeconfig import kubeconfig_text
-from controlplane.testing.played import ContainerBehaviour, ExecAnswer
 from controlplane.testing.real_node import RealNode, ranges_of_its_own
+from controlplane.testing.simulated_containers import ContainerBehaviour, ExecAnswer
 from controlplane.testing.site import InProcessCluster
 
 __all__ = ["Cluster", "Duration", "Pods", "cluster", "in_seconds"]

@@ -32,14 +32,14 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     PodStatusReport,
     ReplicaMessage,
 )
-from controlplane.testing.played import (
+from controlplane.testing.replicas import InProcessReplicas
+from controlplane.testing.simulated_containers import (
     SimulatedBehaviour,
     SimulatedContainerConfigs,
     SimulatedProber,
     SimulatedRuntime,
     as_played,
 )
-from controlplane.testing.replicas import InProcessReplicas
 from node.kubelet.container_config import ContainerConfigs
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pods import NodePods

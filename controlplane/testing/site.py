@@ -21,8 +21,8 @@ from controlplane.store.restores import RESTORES_KEY
 from controlplane.store.snapshot import load
 from controlplane.testing.clock import ForwardClock
 from controlplane.testing.nodes import SimulatedAgentCalls, SimulatedNode
-from controlplane.testing.played import PROBE_PERIOD_S, ContainerBehaviour, ExecAnswer, SimulatedBehaviour
 from controlplane.testing.replicas import InProcessReplicas
+from controlplane.testing.simulated_containers import PROBE_PERIOD_S, ContainerBehaviour, ExecAnswer, SimulatedBehaviour
 
 __all__ = ["InProcessCluster"]
 

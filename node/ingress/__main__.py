@@ -26,9 +26,9 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.replicas import follow_replicas
 from controlplane.network.policy_gate import PolicyGate
+from controlplane.node_views.contents import INGRESS_SECRETS
+from controlplane.node_views.node_view import NodeView
 from controlplane.transport.tls import Reloader, TlsFiles
-from controlplane.views.contents import INGRESS_SECRETS
-from controlplane.views.node_view import NodeView
 from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, answer_agent
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer

@@ -21,9 +21,9 @@ from controlplane.base.host.kernel import memfd_create
 from controlplane.base.security.pki import Authority
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiError, NotFoundError
+from controlplane.node_views.contents import INGRESS_SECRETS, CarriedKey
+from controlplane.node_views.topics import Topic
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from controlplane.views.contents import INGRESS_SECRETS, CarriedKey
-from controlplane.views.topics import Topic
 from node.ingress.routes import IngressRoutes, TlsSecret
 
 __all__ = ["IngressCertificates", "ReadSecret"]

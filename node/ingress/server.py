@@ -31,12 +31,12 @@ from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
 from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
+from controlplane.node_views.topics import Topic
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.transport.ports.http_forwarding import READ_BYTES, wants_upgrade
 from controlplane.transport.ports.listener import Listener
 from controlplane.transport.ports.slow_readers import wait_until_sent
-from controlplane.views.topics import Topic
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
 from node.ingress.connections import has_clear_framing

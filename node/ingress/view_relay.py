@@ -15,11 +15,11 @@ from typing import Any, Final
 from controlplane.base.limits import MIB
 from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES
 from controlplane.kube.kinds import info_of
+from controlplane.node_views.contents import INGRESS_SECRETS
+from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate, ViewUpdate
-from controlplane.views.contents import INGRESS_SECRETS
-from controlplane.views.node_view import NodeView
 
 __all__ = ["INGRESS_KINDS", "RELAY_VARIABLE", "ViewRelay", "relayed_updates"]
 

@@ -18,11 +18,11 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.timing.failure_timings import refresh_interval_s
 from controlplane.client.informer import version_of
 from controlplane.kube.kinds import unwrap_any
+from controlplane.node_views.contents import CARRIED, POD_OBJECTS, TRUST_BUNDLES, CarriedKey
+from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, Secret
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate
 from controlplane.pb.quarterdeck.v1.api_pb2 import Object, Unstructured
-from controlplane.views.contents import CARRIED, POD_OBJECTS, TRUST_BUNDLES, CarriedKey
-from controlplane.views.node_view import NodeView
 from node.storage.pod_sources import (
     ApiSources,
     GetCertificate,

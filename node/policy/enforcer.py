@@ -25,13 +25,13 @@ from controlplane.network.allowances import Isolation
 from controlplane.network.commands import load_rules_async
 from controlplane.network.drift import TableGuard
 from controlplane.network.isolation import IsolatedPods, isolate_pods
+from controlplane.node_views.contents import CARRIED, KINDS, OWN_NODE
+from controlplane.node_views.node_view import NodeView
+from controlplane.node_views.policies import OWN_PODS, POLICY_PREFIX
+from controlplane.node_views.topics import Topic
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate
-from controlplane.views.contents import CARRIED, KINDS, OWN_NODE
-from controlplane.views.node_view import NodeView
-from controlplane.views.policies import OWN_PODS, POLICY_PREFIX
-from controlplane.views.topics import Topic
 from node.policy.mechanisms import Mechanisms
 from node.policy.rules import ruleset
 from node.proxy.nft_rules import remove_table

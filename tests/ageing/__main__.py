@@ -38,7 +38,7 @@ _SMALL_LIMITS = {
     "controlplane.api.flow.control._CLASSES_MAX": 30,
     "controlplane.api.rules.apiextensions._FAULTLESS_MAX": 2,
     "controlplane.base.byte_limited_cache._OF_THE_PROCESS.free_bytes": 1 << 19,
-    "controlplane.testing.played._ANSWERS_MAX": 10,
+    "controlplane.testing.simulated_containers._ANSWERS_MAX": 10,
     "node.kubelet.usage._WINDOW_MIN_S": 10,
     "controlplane.client.events._REMEMBERED_MAX": 20,
     "controlplane.diagnosis.timeline.KIND_ENTRIES_MAX": 3,

@@ -19,7 +19,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.interface import AlreadyExistsError, ApiError, UnavailableError
 from controlplane.client.shared import SharedInformers
-from controlplane.external.keys import MOVE_KEY
+from controlplane.external_etcd.keys import MOVE_KEY
 from controlplane.local import pods
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.qd.local_cluster import etcdctl

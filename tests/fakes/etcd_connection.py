@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import re
 
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.kv import RemoteKV
-from controlplane.external.mirror import Mirror
-from controlplane.external.mirrored_kv import MirroredKV
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.kv import RemoteKV
+from controlplane.external_etcd.mirror import Mirror
+from controlplane.external_etcd.mirrored_kv import MirroredKV
 from controlplane.pb.etcd import rpc_pb2 as e
 
 

@@ -23,7 +23,7 @@ import grpc
 
 from chaos import releases
 from controlplane.client import OperatorClient
-from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE
+from controlplane.external_etcd.config import INSTALLATION_FILE, REVISION_FILE
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import operator_pb2

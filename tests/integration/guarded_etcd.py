@@ -9,9 +9,9 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.base.security.identity import member
 from controlplane.base.security.pki import Authority
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.kv import RemoteKV
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.kv import RemoteKV
 from controlplane.local.processes import ProcessError
 from controlplane.qd.local_cluster import etcd, etcdctl
 from controlplane.transport.tls import TlsFiles

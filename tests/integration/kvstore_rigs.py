@@ -21,9 +21,9 @@ from typing import Any, TypeVar, cast
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import SystemRand
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.kv import RemoteKV
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.kv import RemoteKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.kv import KVStore
 from tests.conftest import find_program

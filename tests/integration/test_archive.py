@@ -18,7 +18,7 @@ from controlplane.base.errors import NotCoveredError
 from controlplane.client.etcd_client import Acknowledged
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.raft.snapshots import read_snapshot_file
-from controlplane.recovery.audit import audit
+from controlplane.recovery.backup_check import audit
 from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.point_in_time import RestoredState, materialize
 from controlplane.recovery.repository import Repository, clusters

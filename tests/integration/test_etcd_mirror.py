@@ -16,11 +16,11 @@ from controlplane.api.stored.objects import delete_op, mod_compare, put_op
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import SystemRand
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.keys import is_portable
-from controlplane.external.kv import RemoteKV
-from controlplane.external.mirror import Mirror
-from controlplane.external.mirrored_kv import MirroredKV
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.keys import is_portable
+from controlplane.external_etcd.kv import RemoteKV
+from controlplane.external_etcd.mirror import Mirror
+from controlplane.external_etcd.mirrored_kv import MirroredKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.raft.snapshots import read_snapshot_file
@@ -139,7 +139,7 @@ async def test_the_mirror_serves_the_watch_of_a_standby_manager_across_both_pref
 
 
 async def test_etcd_answers_while_the_mirror_is_stuck(guarded, monkeypatch):
-    monkeypatch.setattr("controlplane.external.mirror._WAIT_S", 0)
+    monkeypatch.setattr("controlplane.external_etcd.mirror._WAIT_S", 0)
     async with mirrored(guarded) as rig:
         monkeypatch.setattr(rig.mirror, "_apply", AsyncMock())
         await rig.kv.put(e.PutRequest(key=KEYS[0], value=b"own"))
@@ -149,7 +149,7 @@ async def test_etcd_answers_while_the_mirror_is_stuck(guarded, monkeypatch):
 
 
 async def test_a_stuck_mirror_answers_no_read_with_an_older_state_than_etcd_has_shown(guarded, monkeypatch):
-    monkeypatch.setattr("controlplane.external.mirror._WAIT_S", 0)
+    monkeypatch.setattr("controlplane.external_etcd.mirror._WAIT_S", 0)
     async with mirrored(guarded) as rig:
         monkeypatch.setattr(rig.mirror, "_apply", AsyncMock())
         await rig.etcd.put(e.PutRequest(key=KEYS[0], value=(value := os.urandom(8))))
@@ -176,7 +176,7 @@ async def test_revisions_from_before_the_offset_are_expired_and_match_no_key(gua
 
 
 async def test_large_values_pass_flow_control_and_leave_the_history(guarded, monkeypatch):
-    monkeypatch.setattr("controlplane.external.mirror._HISTORY_BYTES", 2 << 20)
+    monkeypatch.setattr("controlplane.external_etcd.mirror._HISTORY_BYTES", 2 << 20)
     values = {b"/registry/large/%02d" % number: os.urandom(1 << 20) for number in range(18)}
     async with mirrored(guarded) as rig:
         await asyncio.gather(*(rig.kv.put(e.PutRequest(key=key, value=value)) for key, value in values.items()))

@@ -21,8 +21,8 @@ from chaos.history import load
 from controlplane.base.rand import SystemRand
 from controlplane.client import OperatorClient
 from controlplane.diagnosis import timeline
-from controlplane.external.config import INSTALLATION_FILE
-from controlplane.external.continuity import Continuity
+from controlplane.external_etcd.config import INSTALLATION_FILE
+from controlplane.external_etcd.continuity import Continuity
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.k8s.core_v1_pb2 import Pod

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 import pytest
 
 from controlplane.base.errors import Code, StatusError
-from controlplane.external.kv import RemoteKV
+from controlplane.external_etcd.kv import RemoteKV
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.kv import KVStore

@@ -16,6 +16,8 @@ from controlplane.controllers import bulk_writes, pacing
 from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import column_path, documents, structural
+from controlplane.node_views import pod_objects, topics
+from controlplane.node_views import policies as view_policies
 from controlplane.qd.cli import manifests
 from controlplane.qd.console import server as console
 from controlplane.qd.console import workload as console_lists
@@ -30,8 +32,6 @@ from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares
 from controlplane.transport.ports import http, paced_port
 from controlplane.transport.server import ServerOptions
-from controlplane.views import pod_objects, topics
-from controlplane.views import policies as view_policies
 from node.dns import dns_server
 from node.images import archive, permissions, store, unpack
 from node.ingress import connections as ingress_connections

@@ -17,12 +17,12 @@ from chaos.flood.simulated_agent import CLOCK, RAND, SimulatedAgent
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.kube.network_policies import NETWORK_POLICIES
+from controlplane.node_views.contents import KINDS
+from controlplane.node_views.node_view import NodeView
+from controlplane.node_views.topics import Topic
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import HeldTopic, TopicUpdate
-from controlplane.views.contents import KINDS
-from controlplane.views.node_view import NodeView
-from controlplane.views.topics import Topic
 from node.kubelet.api_variables import ApiVariables
 from node.kubelet.pod_objects import PodObjects
 from node.kubelet.service_links import ServiceLinks

@@ -13,7 +13,7 @@ from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.base.files.presence import exists
 from controlplane.base.processes.options import split_address
 from controlplane.diagnosis.timeline import note_offline
-from controlplane.external.config import REVISION_FILE
+from controlplane.external_etcd.config import REVISION_FILE
 from controlplane.qd.cli.common import coroutine, err
 from controlplane.qd.cli.options import confirm, destructive_options, has_terminal
 from controlplane.qd.machine.admin import login_name

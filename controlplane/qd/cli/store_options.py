@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.external.config import PASSWORD_VARIABLE, SCHEME, StoreConfig, read_password
+from controlplane.external_etcd.config import PASSWORD_VARIABLE, SCHEME, StoreConfig, read_password
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 
 CREDENTIALS: Final = {

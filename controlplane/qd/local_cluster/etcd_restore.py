@@ -29,10 +29,10 @@ from controlplane.base.errors import StatusError
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.base.security import identity
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.continuity import forget_cluster
-from controlplane.external.kv import RemoteKV
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.continuity import forget_cluster
+from controlplane.external_etcd.kv import RemoteKV
 from controlplane.local.ports import free_port
 from controlplane.local.processes import ProcessError
 from controlplane.pb.etcd import rpc_pb2 as e

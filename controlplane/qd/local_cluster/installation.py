@@ -8,7 +8,7 @@ from pathlib import Path
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.files.presence import exists
-from controlplane.external.config import INSTALLATION_FILE
+from controlplane.external_etcd.config import INSTALLATION_FILE
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.replaced import save_kept_state
 from controlplane.recovery.installation import Installation

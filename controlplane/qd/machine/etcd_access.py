@@ -7,10 +7,10 @@ from pathlib import Path
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import SystemRand
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.keys import OWN_RANGES, check_permissions, count_keys
-from controlplane.external.kv import RemoteKV
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.keys import OWN_RANGES, check_permissions, count_keys
+from controlplane.external_etcd.kv import RemoteKV
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 from controlplane.replica.moving.saved import STORE_FILE, load_store, save_access
 

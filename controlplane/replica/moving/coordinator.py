@@ -12,8 +12,8 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
 from controlplane.base.loop.cancellation import keep_cancellation
-from controlplane.external.continuity import record_in
-from controlplane.external.keys import (
+from controlplane.external_etcd.continuity import record_in
+from controlplane.external_etcd.keys import (
     MEMBERS_PREFIX,
     MOVE_KEY,
     OWN_RANGES,
@@ -22,8 +22,8 @@ from controlplane.external.keys import (
     check_permissions,
     count_keys,
 )
-from controlplane.external.kv import RemoteKV
-from controlplane.external.leadership import ReplicaLease
+from controlplane.external_etcd.kv import RemoteKV
+from controlplane.external_etcd.leadership import ReplicaLease
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.peers_pb2 import RosterEntry

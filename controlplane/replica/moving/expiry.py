@@ -10,7 +10,7 @@ from functools import lru_cache
 from controlplane.base.errors import ConfigError
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.readings import EXPIRY_DAYS
-from controlplane.external.config import SCHEME, StoreConfig
+from controlplane.external_etcd.config import SCHEME, StoreConfig
 
 
 def expiry_findings(name: str, store: StoreConfig, now_s: float) -> Iterator[ClusterFinding]:

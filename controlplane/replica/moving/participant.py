@@ -14,11 +14,11 @@ from controlplane.base.errors import Code, ConfigError, QuarterdeckError, Status
 from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.diagnosis.finding import ClusterFinding
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.continuity import record_in
-from controlplane.external.keys import MOVE_KEY, RECORD_KEY
-from controlplane.external.kv import RemoteKV
+from controlplane.external_etcd.config import StoreConfig
+from controlplane.external_etcd.connection import EtcdConnection
+from controlplane.external_etcd.continuity import record_in
+from controlplane.external_etcd.keys import MOVE_KEY, RECORD_KEY
+from controlplane.external_etcd.kv import RemoteKV
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.peers_pb2 import RosterEntry
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess, MoveStep, PendingMove, SavedStore, StoreSeed

@@ -14,7 +14,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.files.atomic_files import write_private
 from controlplane.base.files.presence import exists
 from controlplane.base.host.system import sync_directory
-from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE, StoreConfig
+from controlplane.external_etcd.config import INSTALLATION_FILE, REVISION_FILE, StoreConfig
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess, PendingMove, SavedStore
 from controlplane.raft.log import WAL_DIR
 from controlplane.raft.membership import FOUNDING_FILE, FOUNDING_ON_ETCD

@@ -24,7 +24,7 @@ from controlplane.testing.operators.records import ObjectName
 from controlplane.testing.operators.scenario import Manifest, ScenarioCondition, ScenarioStep, reference_to
 from controlplane.testing.operators.storage_classes import missing_classes, storage_class
 from controlplane.testing.operators.webhooks import WEBHOOK_KINDS
-from controlplane.testing.played import ContainerBehaviour, ExecAnswer
+from controlplane.testing.simulated_containers import ContainerBehaviour, ExecAnswer
 from controlplane.testing.site import InProcessCluster
 
 __all__ = ["ScenarioUser", "StepRefusedError"]

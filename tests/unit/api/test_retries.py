@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.external.kv import unwrap, wrap
+from controlplane.external_etcd.kv import unwrap, wrap
 from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -11,6 +11,8 @@ from typing import Any
 import grpc
 
 from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S
+from controlplane.node_views.policies import OWN_PODS
+from controlplane.node_views.topics import Subscription, Topic
 from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMap,
     HTTPGetAction,
@@ -34,8 +36,6 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesServicer, add_NodesServicer_to_server
-from controlplane.views.policies import OWN_PODS
-from controlplane.views.topics import Subscription, Topic
 from node.kubelet.probes import ProbeResult, ProbeTarget
 from node.storage.pod_sources import BoundVolume, Credential, NotNowError, TrustBundle
 

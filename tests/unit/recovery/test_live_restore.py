@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controlplane.api.operator import OperatorService
+from controlplane.api.operator_service import OperatorService
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError, CorruptStateError, StatusError
 from controlplane.base.rand import SeededRand

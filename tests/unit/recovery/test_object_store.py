@@ -19,7 +19,7 @@ from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB
 from controlplane.recovery import object_store
 from controlplane.recovery import object_store as objects_module
-from controlplane.recovery.audit import audit
+from controlplane.recovery.backup_check import audit
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.object_store import OPTIONS_VARIABLE, BackupStorage, open_objects
 from controlplane.recovery.point_in_time import materialize

@@ -12,7 +12,7 @@ import pytest
 
 from controlplane.base.errors import ConfigError, CorruptStateError, NotCoveredError, StorageError
 from controlplane.recovery import object_store
-from controlplane.recovery.audit import audit
+from controlplane.recovery.backup_check import audit
 from controlplane.recovery.encryption import generate_key_file, read_identities, read_recipients
 from controlplane.recovery.names import ClusterName, SegmentName, SnapshotName
 from controlplane.recovery.object_store import check_cluster, check_room, open_objects

@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.__main__ import main
 from controlplane.base.errors import ConfigError
-from controlplane.external.config import StoreConfig
+from controlplane.external_etcd.config import StoreConfig
 from controlplane.recovery.config import BackupConfig, KeepRules
 from controlplane.replica.config import AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from controlplane.base.clock import ManualClock
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Probe
-from controlplane.testing.played import SimulatedBehaviour, SimulatedProber
+from controlplane.testing.simulated_containers import SimulatedBehaviour, SimulatedProber
 
 
 async def test_a_container_that_starts_again_with_the_same_id_becomes_ready() -> None:

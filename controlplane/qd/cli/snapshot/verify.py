@@ -19,7 +19,7 @@ from controlplane.qd.cli.snapshot.place import (
     open_repository,
     scratch_folder,
 )
-from controlplane.recovery.audit import audit
+from controlplane.recovery.backup_check import audit
 from controlplane.recovery.names import ArchivedLog, covered
 from controlplane.recovery.point_in_time import format_time, materialize
 from controlplane.recovery.snapshot_file import verify as verify_file

@@ -9,8 +9,8 @@ import pytest
 
 from controlplane.base.rand import SeededRand
 from controlplane.kube.objects import pod_is_ready
+from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.views.node_view import NodeView
 from node import metrics
 from node.kubelet.container_config import ContainerConfigs
 from node.kubelet.pod_objects import PodObjects

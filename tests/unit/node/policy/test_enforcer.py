@@ -13,8 +13,8 @@ from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import PolicyGate
+from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.views.node_view import NodeView
 from node.policy.enforcer import PolicyEnforcer
 from node.policy.mechanisms import Mechanisms
 from tests.unit.api.support import Cluster

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from controlplane.api.codec import from_dict
-from controlplane.api.operator import OperatorService
+from controlplane.api.operator_service import OperatorService
 from controlplane.api.server import ApiServer
 from controlplane.api.service import ResourceService, add_services
 from controlplane.base.clock import SystemClock

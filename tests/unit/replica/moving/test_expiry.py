@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.base.security.pki import Authority
-from controlplane.external.config import StoreConfig
+from controlplane.external_etcd.config import StoreConfig
 from controlplane.replica.moving.expiry import expiry_findings
 
 NOW_S, DAY_S = 1_800_000_000, 86_400
