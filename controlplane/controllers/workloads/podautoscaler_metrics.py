@@ -2,7 +2,7 @@
 
 CPU time and memory come from the extension server for ``metrics.k8s.io`` if there is one, or else from the agents.
 Metrics of the types Pods and Object come from ``custom.metrics.k8s.io``, and those of the type External from
-``external_etcd.metrics.k8s.io``, which servers such as prometheus-adapter and KEDA provide.
+``external.metrics.k8s.io``, which servers such as prometheus-adapter and KEDA provide.
 """
 
 from __future__ import annotations
