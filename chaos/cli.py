@@ -62,11 +62,14 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.qd.cli.bring_up import bring_up
-from controlplane.qd.cli.candidates import SuggestedText
-from controlplane.qd.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.qd.cli.examples import ExampleFile
-from controlplane.qd.cli.options import (
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.prometheus import find_program
+from controlplane.qd.local_cluster.spec import HOSTS, STORE_VARIABLE, STORES
+from controlplane.qd.procedures.bring_up import bring_up
+from controlplane.qd.terminal.candidates import SuggestedText
+from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.qd.terminal.options import (
     GroupWithAliases,
     Seconds,
     offer_namespaces,
@@ -75,10 +78,7 @@ from controlplane.qd.cli.options import (
     print_report,
     text_as_progress,
 )
-from controlplane.qd.cli.tables import table
-from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
-from controlplane.qd.local_cluster.prometheus import find_program
-from controlplane.qd.local_cluster.spec import HOSTS, STORE_VARIABLE, STORES
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["chaos", "reached", "running"]
 

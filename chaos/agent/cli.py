@@ -14,7 +14,7 @@ from chaos.agent.server import ChaosAgentServer
 from controlplane.base.clock import SystemClock
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import setup_logging
-from controlplane.qd.cli.common import coroutine
+from controlplane.qd.terminal.common import coroutine
 from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["agent"]

@@ -28,9 +28,9 @@ from controlplane.kube.ingresses import INGRESS_CLASSES
 from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.qd.cli.kinds import discover
-from controlplane.qd.cli.manifests import refusal_text
 from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.terminal.kinds import discover
+from controlplane.qd.terminal.manifests import refusal_text
 
 __all__ = ["Startup"]
 

@@ -15,7 +15,7 @@ from chaos.run.interruption import interruptible
 from chaos.verify import EXIT_CODES
 from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.base.rand import SystemRand
-from controlplane.qd.cli.common import coroutine
+from controlplane.qd.terminal.common import coroutine
 
 
 @click.command()

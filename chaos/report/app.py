@@ -16,7 +16,7 @@ from chaos.judge.findings import Verdict
 from chaos.judge.verdict import Report
 from chaos.report.dependencies import graph_lines
 from controlplane.base.formats.text import printable
-from controlplane.qd.cli.tables import table
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["HEADINGS", "AppSummary", "app_as_dict", "cause_text", "render_app"]
 

@@ -19,8 +19,8 @@ from chaos.run.actions import possible_choices, trial_rand
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import Trial
 from controlplane.base.errors import ConfigError
-from controlplane.qd.cli.tables import table
 from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["FaultHere", "describe_experiment", "dry_run", "faults_as_table", "faults_here"]
 

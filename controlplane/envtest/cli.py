@@ -20,8 +20,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.envtest.quick_start import prepare_imports
 from controlplane.envtest.scripts import default_folder, variables, write_scripts
-from controlplane.qd.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
-from controlplane.qd.cli.options import (
+from controlplane.qd.terminal.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
+from controlplane.qd.terminal.options import (
     output_option,
     print_json,
 )

@@ -15,9 +15,9 @@ from chaos.experiment import file as experiment
 from chaos.judge.checks.stateful import NEVER_TWO
 from chaos.run.actions import catalogue
 from chaos.run.runner import RunResult, run
-from controlplane.qd.cli.bring_up import bring_up
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import ARCHIVE, plan
+from controlplane.qd.procedures.bring_up import bring_up
 
 __all__ = ["BUILDS", "Build", "play", "start"]
 

@@ -13,9 +13,9 @@ from click.testing import CliRunner
 import chaos.cli
 from chaos.judge.findings import Verdict
 from chaos.run.runner import RunResult
-from controlplane.qd.cli.bring_up import bring_up
 from controlplane.qd.cli.main import cli
 from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.procedures.bring_up import bring_up
 from tests.broken import BUILDS, play, start
 from tests.e2e.support import SLACK, WEB
 

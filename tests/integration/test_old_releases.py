@@ -19,9 +19,9 @@ from controlplane.base.processes.process import version
 from controlplane.base.releases import PREVIOUS, RELEASES, WAY_FORWARD
 from controlplane.client import GrpcClient
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.qd.cli.bring_up import bring_up, shape_of
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
+from controlplane.qd.procedures.bring_up import bring_up, shape_of
 from tests.integration.rolling_upgrade_support import Fleet, running
 from tools.harness.waiting import until
 

@@ -22,10 +22,7 @@ from controlplane.local.pki import ADMIN, IssuedCertificate, Pki
 from controlplane.qd.cli.certs_revoke import common_names, revoke_in_cluster
 from controlplane.qd.cli.certs_roles import bind_role, namespace_of_role
 from controlplane.qd.cli.certs_sharing import share_local_cluster
-from controlplane.qd.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.qd.cli.global_options import given_namespace
-from controlplane.qd.cli.options import Seconds, destructive_options, may_proceed, output_option
-from controlplane.qd.cli.tables import table
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save, servers_of, shared_address
 from controlplane.qd.machine.api_address import load_address
@@ -33,6 +30,9 @@ from controlplane.qd.machine.cluster import JoinedReplica
 from controlplane.qd.machine.contexts import contexts_of
 from controlplane.qd.machine.rotation_steps import AuthorityRotation, RotationOptions
 from controlplane.qd.machine.settings import MachineSettings, has_authority_key
+from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["certs"]
 

@@ -10,8 +10,8 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.security.identity import Identity
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
-from controlplane.qd.cli.common import CliSettings, err
 from controlplane.qd.machine.cluster import old_replicas, replica_statuses
+from controlplane.qd.terminal.common import CliSettings, err
 
 __all__ = ["bind_role", "namespace_of_role"]
 

@@ -14,7 +14,10 @@ import click
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.formats.text import printable
 from controlplane.client import ApiError, UnavailableError
-from controlplane.qd.cli.common import (
+from controlplane.qd.cli.global_options import given_namespace
+from controlplane.qd.cli.snapshot.save import save_snapshot
+from controlplane.qd.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
+from controlplane.qd.terminal.common import (
     EXIT_REFUSED,
     EXIT_USAGE,
     CliSettings,
@@ -24,9 +27,6 @@ from controlplane.qd.cli.common import (
     fail,
     settings_of,
 )
-from controlplane.qd.cli.global_options import given_namespace
-from controlplane.qd.cli.snapshot.save import save_snapshot
-from controlplane.qd.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import Contents, Difference, ObjectId, contents_of, differences
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from controlplane.qd.cli.included_files import included_folder, write_files
+from controlplane.qd.terminal.included_files import included_folder, write_files
 
 __all__ = ["ExampleFile", "examples", "examples_folder"]
 

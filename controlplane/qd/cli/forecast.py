@@ -21,7 +21,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from controlplane.base.clock import SystemClock
 from controlplane.base.formats.text import printable
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.qd.cli.common import (
+from controlplane.qd.cli.status import ask_replicas
+from controlplane.qd.forecast.majority import VotingReplicas
+from controlplane.qd.forecast.objects import ClusterObjects, read_objects
+from controlplane.qd.forecast.predict import predict, predict_cooperatively
+from controlplane.qd.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
+from controlplane.qd.terminal.common import (
     EXIT_REFUSED,
     EXIT_UNREACHABLE,
     Client,
@@ -31,11 +36,6 @@ from controlplane.qd.cli.common import (
     fail,
     settings_of,
 )
-from controlplane.qd.cli.status import ask_replicas
-from controlplane.qd.forecast.majority import VotingReplicas
-from controlplane.qd.forecast.objects import ClusterObjects, read_objects
-from controlplane.qd.forecast.predict import predict, predict_cooperatively
-from controlplane.qd.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
 
 __all__ = ["announce_drain", "forecast", "lines"]
 

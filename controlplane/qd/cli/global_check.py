@@ -17,8 +17,6 @@ from typing import Any, Final
 
 import click
 
-from controlplane.qd.cli.common import EXIT_USAGE, err, fail, settings_of
-from controlplane.qd.cli.empty_values import is_empty, refuse_empty
 from controlplane.qd.cli.global_options import (
     HONOURED,
     IRRELEVANT,
@@ -31,6 +29,8 @@ from controlplane.qd.cli.global_options import (
     is_typed,
 )
 from controlplane.qd.cli.global_rules import RULES, is_reading, names_other_cluster
+from controlplane.qd.terminal.common import EXIT_USAGE, err, fail, settings_of
+from controlplane.qd.terminal.empty_values import is_empty, refuse_empty
 
 __all__ = ["checked", "decision_for"]
 

@@ -15,7 +15,6 @@ from typing import Final
 import click
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.qd.cli.common import CliSettings, find_folder, settings_of
 from controlplane.qd.cli.global_options import (
     HONOURED,
     IRRELEVANT,
@@ -29,6 +28,7 @@ from controlplane.qd.cli.global_options import (
 )
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.spec import plan
+from controlplane.qd.terminal.common import CliSettings, find_folder, settings_of
 
 __all__ = ["AS_IN_KUBECTL", "RULES", "addresses_of", "is_reading", "names_other_cluster"]
 

@@ -19,7 +19,6 @@ from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.base.security import identity
 from controlplane.kube.names import check_provider_id
-from controlplane.qd.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.qd.cli.server import (
     end_if_duplicate,
     greet,
@@ -53,6 +52,7 @@ from controlplane.qd.machine.running import MachineProcesses
 from controlplane.qd.machine.settings import MachineSettings, own_name, pki_of, split_options
 from controlplane.qd.machine.tokens import JoinToken
 from controlplane.qd.machine.unit import check_unit, install, is_installed, is_run_by_systemd
+from controlplane.qd.terminal.common import EXIT_INTERRUPTED, coroutine, err, fail
 
 __all__ = ["continue_as", "join", "survives"]
 

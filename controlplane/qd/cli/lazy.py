@@ -13,8 +13,8 @@ from typing import Any
 import click
 
 from controlplane.base.host.system import exit_unless_linux, is_linux
-from controlplane.qd.cli.empty_values import refuse_empty
-from controlplane.qd.cli.options import GroupWithAliases
+from controlplane.qd.terminal.empty_values import refuse_empty
+from controlplane.qd.terminal.options import GroupWithAliases
 
 __all__ = ["LazyGroup"]
 
@@ -76,7 +76,7 @@ class LazyGroup(GroupWithAliases):
         if name in self._linux_only and not ctx.resilient_parsing:
             exit_unless_linux(f"{ctx.command_path} {name}")
         if ctx.resilient_parsing and command is not None:  # the shell is completing a word
-            from controlplane.qd.cli.candidates import add_completion
+            from controlplane.qd.terminal.candidates import add_completion
 
             add_completion(command)
         elif command is not None:

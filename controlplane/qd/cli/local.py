@@ -17,22 +17,9 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.qd.cli.bring_up import bring_up
-from controlplane.qd.cli.common import CliSettings, coroutine, err, settings_of
 from controlplane.qd.cli.examples import ExampleFile
 from controlplane.qd.cli.local_restore import restore_local
-from controlplane.qd.cli.old_access import decide_for_local, old_access_option
-from controlplane.qd.cli.options import (
-    GroupWithAliases,
-    Seconds,
-    destructive_options,
-    may_proceed,
-    output_option,
-    print_report,
-)
 from controlplane.qd.cli.restore_choices import choice_options
-from controlplane.qd.cli.tables import table
-from controlplane.qd.cli.waiting import POLL_S
 from controlplane.qd.local_cluster import etcdctl, hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
@@ -40,6 +27,19 @@ from controlplane.qd.local_cluster.kubeconfig import shared_address, write_kubec
 from controlplane.qd.local_cluster.losses import refuse_founding
 from controlplane.qd.local_cluster.spec import ARCHIVE, HOSTS, RUNTIMES, STORE_VARIABLE, STORES
 from controlplane.qd.old_access.decision import OldAccess
+from controlplane.qd.procedures.bring_up import bring_up
+from controlplane.qd.procedures.old_access import decide_for_local, old_access_option
+from controlplane.qd.procedures.waiting import POLL_S
+from controlplane.qd.terminal.common import CliSettings, coroutine, err, settings_of
+from controlplane.qd.terminal.options import (
+    GroupWithAliases,
+    Seconds,
+    destructive_options,
+    may_proceed,
+    output_option,
+    print_report,
+)
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["local"]
 

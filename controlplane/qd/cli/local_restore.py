@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING
 from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient
 from controlplane.local.processes import ProcessError
-from controlplane.qd.cli.common import err
-from controlplane.qd.cli.local_archive import refuse_plain_archive
-from controlplane.qd.cli.old_access import fail_unless_granted
-from controlplane.qd.cli.options import may_proceed
-from controlplane.qd.cli.waiting import Waiter, wait_replicas
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.replaced import next_folder, save_kept_state
 from controlplane.qd.local_cluster.restore import restore_replicas
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import finish_grants, save_grants
+from controlplane.qd.procedures.local_archive import refuse_plain_archive
+from controlplane.qd.procedures.old_access import fail_unless_granted
+from controlplane.qd.procedures.waiting import Waiter, wait_replicas
+from controlplane.qd.terminal.common import err
+from controlplane.qd.terminal.options import may_proceed
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.bolt_file import is_bolt_file
 from controlplane.recovery.object_store import check_cluster

@@ -12,10 +12,10 @@ from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.qd.cli.common import Client, coroutine, err, settings_of
 from controlplane.qd.cli.get import list_all
-from controlplane.qd.cli.kinds import PodType, kind_of, targets
-from controlplane.qd.cli.options import namespace_option
+from controlplane.qd.terminal.common import Client, coroutine, err, settings_of
+from controlplane.qd.terminal.kinds import PodType, kind_of, targets
+from controlplane.qd.terminal.options import namespace_option
 
 __all__ = ["logs"]
 

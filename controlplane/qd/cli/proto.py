@@ -8,8 +8,8 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from controlplane.qd.cli.common import err, fail
-from controlplane.qd.cli.included_files import included_folder, write_files
+from controlplane.qd.terminal.common import err, fail
+from controlplane.qd.terminal.included_files import included_folder, write_files
 
 __all__ = ["proto"]
 

@@ -36,9 +36,9 @@ from controlplane.kube.pod_moves import (
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
-from controlplane.qd.cli.common import EXIT_INTERRUPTED, Client, coroutine, err, fail, settings_of
 from controlplane.qd.cli.get import list_all
-from controlplane.qd.cli.options import (
+from controlplane.qd.terminal.common import EXIT_INTERRUPTED, Client, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.options import (
     Seconds,
     confirm,
     context_note,

@@ -14,9 +14,9 @@ from controlplane.base.files.presence import exists
 from controlplane.base.processes.options import split_address
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.external_etcd.config import REVISION_FILE
-from controlplane.qd.cli.common import coroutine, err
-from controlplane.qd.cli.options import confirm, destructive_options, has_terminal
 from controlplane.qd.machine.admin import login_name
+from controlplane.qd.terminal.common import coroutine, err
+from controlplane.qd.terminal.options import confirm, destructive_options, has_terminal
 from controlplane.raft.types import Member
 from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan, refuse_interrupted
 from controlplane.recovery.lost_quorum import recover as carry_out

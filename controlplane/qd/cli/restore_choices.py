@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from controlplane.qd.cli.common import err
-from controlplane.qd.cli.old_access import old_access_option
+from controlplane.qd.procedures.old_access import old_access_option
+from controlplane.qd.terminal.common import err
 
 __all__ = ["choice_options", "print_settings"]
 

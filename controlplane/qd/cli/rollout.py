@@ -13,10 +13,10 @@ import click
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
-from controlplane.qd.cli.common import Client, coroutine, fail, settings_of
-from controlplane.qd.cli.kinds import KindType, kind_of, label_of, targets
-from controlplane.qd.cli.options import Seconds, namespace_option, output_option, print_json, print_report
-from controlplane.qd.cli.tables import table
+from controlplane.qd.terminal.common import Client, coroutine, fail, settings_of
+from controlplane.qd.terminal.kinds import KindType, kind_of, label_of, targets
+from controlplane.qd.terminal.options import Seconds, namespace_option, output_option, print_json, print_report
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["RolloutError", "rollout", "rollout_state"]
 

@@ -23,7 +23,6 @@ from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.local.processes import ProcessError
-from controlplane.qd.cli.common import coroutine, err, fail, settings_of
 from controlplane.qd.cli.global_options import is_typed
 from controlplane.qd.cli.restore_choices import choice_options
 from controlplane.qd.cli.server_restore import check_source, restore_cluster
@@ -78,6 +77,7 @@ from controlplane.qd.machine.unit import (
     stop_service,
 )
 from controlplane.qd.old_access.decision import OldAccess
+from controlplane.qd.terminal.common import coroutine, err, fail, settings_of
 from controlplane.replica.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 

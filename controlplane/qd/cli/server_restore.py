@@ -18,8 +18,6 @@ from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
 from controlplane.qd.cli.backup.common import given_secret
 from controlplane.qd.cli.backup_location import warn_about_token
-from controlplane.qd.cli.common import err
-from controlplane.qd.cli.old_access import decide_for_snapshot
 from controlplane.qd.cli.snapshot.source import Source, snapshot_file
 from controlplane.qd.machine.admin import login_name
 from controlplane.qd.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
@@ -30,6 +28,8 @@ from controlplane.qd.machine.saved_keys import KeyEvidence, choose_keys, keys_of
 from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import save_grants
+from controlplane.qd.procedures.old_access import decide_for_snapshot
+from controlplane.qd.terminal.common import err
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.object_store import is_url

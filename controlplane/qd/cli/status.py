@@ -14,8 +14,6 @@ from rich.console import Console
 from controlplane.base.formats.text import printable
 from controlplane.diagnosis import backups
 from controlplane.diagnosis.replicas import is_noisy
-from controlplane.qd.cli.common import EXIT_REFUSED, CliSettings, coroutine, settings_of
-from controlplane.qd.cli.tables import table
 from controlplane.qd.local_cluster import etcdctl
 from controlplane.qd.machine.status import (
     CallerRow,
@@ -26,6 +24,8 @@ from controlplane.qd.machine.status import (
     ask_replicas,
     read_status,
 )
+from controlplane.qd.terminal.common import EXIT_REFUSED, CliSettings, coroutine, settings_of
+from controlplane.qd.terminal.tables import table
 
 __all__ = [
     "CallerRow",

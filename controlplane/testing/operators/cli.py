@@ -18,9 +18,9 @@ from rich.text import Text
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.qd.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
 from controlplane.qd.cli.examples import ExampleFile
-from controlplane.qd.cli.options import (
+from controlplane.qd.terminal.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
+from controlplane.qd.terminal.options import (
     Seconds,
     output_option,
     print_report,

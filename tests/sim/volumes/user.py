@@ -19,7 +19,7 @@ from controlplane.client.backup_objects import (
 from controlplane.kube.backups import BackupRequests
 from controlplane.kube.volume_history import VolumeCatalog
 from controlplane.qd.cli.backup import accept, choice, claims, move, orders, volume_undo
-from controlplane.qd.cli.common import CommandError
+from controlplane.qd.terminal.common import CommandError
 from tests.sim.volumes.checks import WEEK_MS
 from tests.sim.volumes.faults import drained, new_manager
 

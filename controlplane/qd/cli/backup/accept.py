@@ -16,8 +16,8 @@ from controlplane.kube.backups import claim_of
 from controlplane.kube.volume_history import HISTORY, history_of
 from controlplane.qd.cli.backup.common import POLL_S, current_status
 from controlplane.qd.cli.backup.volume_undo import list_replaced
-from controlplane.qd.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.cli.options import destructive_options, may_proceed, offer_namespaces
+from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.options import destructive_options, may_proceed, offer_namespaces
 
 __all__ = ["accept", "accept_losses"]
 

@@ -14,8 +14,8 @@ from controlplane.client import AlreadyExistsError
 from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
 from controlplane.qd.cli.backup.common import current_status
-from controlplane.qd.cli.common import coroutine, fail, settings_of
-from controlplane.qd.cli.options import confirm, context_note, destructive_options
+from controlplane.qd.terminal.common import coroutine, fail, settings_of
+from controlplane.qd.terminal.options import confirm, context_note, destructive_options
 
 __all__ = ["adopt"]
 

@@ -13,7 +13,7 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.client.backup_objects import read_status
 from controlplane.kube.backups import BackupStatus
-from controlplane.qd.cli.common import Client, err, fail
+from controlplane.qd.terminal.common import Client, err, fail
 
 __all__ = [
     "POLL_S",

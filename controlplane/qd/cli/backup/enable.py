@@ -21,8 +21,8 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.qd.cli.backup.common import current_status, given_secret
 from controlplane.qd.cli.backup.requests import save_objects
 from controlplane.qd.cli.backup_location import cluster_id_of, save_cluster_keys, warn_about_token
-from controlplane.qd.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.cli.options import Seconds
+from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.options import Seconds
 from controlplane.recovery.config import KEEP, KeepRules
 from controlplane.recovery.encryption import new_identity
 from controlplane.recovery.lineage import lineage_of, other_writer

@@ -26,9 +26,9 @@ from controlplane.kube.volume_groups import home_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
 from controlplane.qd.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.qd.cli.backup.orders import follow_orders
-from controlplane.qd.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.cli.options import confirm, destructive_options
-from controlplane.qd.cli.tables import table
+from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.options import confirm, destructive_options
+from controlplane.qd.terminal.tables import table
 
 __all__ = ["check_movable", "move", "move_living", "move_lost", "volumes_on"]
 

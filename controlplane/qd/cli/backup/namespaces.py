@@ -18,7 +18,7 @@ from controlplane.kube.volumes import claims_of
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, PersistentVolume
 from controlplane.qd.cli.backup.choice import BackupChoice, newest_backup
-from controlplane.qd.cli.common import Client, CliSettings, err
+from controlplane.qd.terminal.common import Client, CliSettings, err
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.objects.history import ClusterHistory, RunningCluster, SavedState
 from controlplane.recovery.objects.plan import (

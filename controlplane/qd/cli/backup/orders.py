@@ -22,7 +22,7 @@ from controlplane.kube.backups import (
 )
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.qd.cli.backup.common import POLL_S, ProgressLines, current_status
-from controlplane.qd.cli.common import Client, err, fail
+from controlplane.qd.terminal.common import Client, err, fail
 
 __all__ = ["follow_orders", "wait_until_detached"]
 

@@ -25,8 +25,8 @@ from controlplane.kube.backups import (
 )
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.qd.cli.backup.common import POLL_S, ProgressLines, current_status
-from controlplane.qd.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.cli.options import Seconds, output_option, print_json, print_report
+from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.options import Seconds, output_option, print_json, print_report
 
 __all__ = ["now", "save_objects", "trial"]
 

@@ -26,13 +26,13 @@ from controlplane.qd.cli.backup.claims import ClaimRestore, claim_for, order_cla
 from controlplane.qd.cli.backup.common import current_status
 from controlplane.qd.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.qd.cli.backup.orders import follow_orders, wait_until_detached
-from controlplane.qd.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.cli.old_access import old_access_option
-from controlplane.qd.cli.options import destructive_options, offer_namespaces
 from controlplane.qd.cli.snapshot.source import encryption_option, parse_time_ms
 from controlplane.qd.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.saved_objects import settle_namespace
+from controlplane.qd.procedures.old_access import old_access_option
+from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.options import destructive_options, offer_namespaces
 from controlplane.recovery.objects.history import ClusterHistory
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live, plan_namespace, volume_id
 from controlplane.recovery.objects.selection import CLAIM, follows_claims

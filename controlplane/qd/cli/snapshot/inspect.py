@@ -8,13 +8,13 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.cli.common import coroutine, err, settings_of
-from controlplane.qd.cli.old_access import review_file
-from controlplane.qd.cli.options import output_option
 from controlplane.qd.cli.snapshot.place import KEY_OPTION, local_place, scratch_folder
 from controlplane.qd.cli.snapshot.source import encryption_option
-from controlplane.qd.cli.tables import table
 from controlplane.qd.old_access.decision import describe
+from controlplane.qd.procedures.old_access import review_file
+from controlplane.qd.terminal.common import coroutine, err, settings_of
+from controlplane.qd.terminal.options import output_option
+from controlplane.qd.terminal.tables import table
 from controlplane.recovery.point_in_time import format_time, materialize
 from controlplane.recovery.snapshot_file import SnapshotSummary, summary_of
 

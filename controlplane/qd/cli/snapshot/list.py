@@ -11,10 +11,10 @@ import click
 
 from controlplane.api.columns import age
 from controlplane.base.errors import CorruptStateError
-from controlplane.qd.cli.common import coroutine, fail, settings_of
-from controlplane.qd.cli.options import output_option
 from controlplane.qd.cli.snapshot.place import CLUSTER_OPTION, local_place, open_repository
-from controlplane.qd.cli.tables import table
+from controlplane.qd.terminal.common import coroutine, fail, settings_of
+from controlplane.qd.terminal.options import output_option
+from controlplane.qd.terminal.tables import table
 from controlplane.recovery.names import ArchivedLog, CoveredRange, SnapshotName, covered
 from controlplane.recovery.point_in_time import format_time
 from controlplane.recovery.repository import Repository, SnapshotManifest

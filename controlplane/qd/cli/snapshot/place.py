@@ -12,9 +12,9 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.qd.cli.common import CliSettings, err, find_folder
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.settings import backups_of, default_folder
+from controlplane.qd.terminal.common import CliSettings, err, find_folder
 from controlplane.recovery.encryption import parse_recipient, read_identities, read_recipients
 from controlplane.recovery.lineage import backup_periods
 from controlplane.recovery.object_store import is_url, open_objects

@@ -6,9 +6,9 @@ import time
 
 import click
 
-from controlplane.qd.cli.common import coroutine, err, settings_of
-from controlplane.qd.cli.options import Seconds, confirm, destructive_options, wants_questions
 from controlplane.qd.cli.snapshot.place import local_place, open_repository
+from controlplane.qd.terminal.common import coroutine, err, settings_of
+from controlplane.qd.terminal.options import Seconds, confirm, destructive_options, wants_questions
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.retention import prune
 

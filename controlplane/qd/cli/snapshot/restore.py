@@ -23,7 +23,15 @@ from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.base.files.presence import glob
 from controlplane.client import ApiError, OperatorClient, UnavailableError
 from controlplane.diagnosis.maintenance import MaintenanceKind
-from controlplane.qd.cli.common import (
+from controlplane.qd.cli.global_options import given_namespace, is_typed
+from controlplane.qd.cli.local_restore import restore_local
+from controlplane.qd.cli.restore_choices import choice_options, print_settings
+from controlplane.qd.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.old_access.decision import OldAccess
+from controlplane.qd.old_access.granting import write_grants
+from controlplane.qd.procedures.old_access import decide_for_snapshot, fail_unless_granted
+from controlplane.qd.terminal.common import (
     EXIT_USAGE,
     CliSettings,
     coroutine,
@@ -32,15 +40,13 @@ from controlplane.qd.cli.common import (
     find_folder,
     settings_of,
 )
-from controlplane.qd.cli.global_options import given_namespace, is_typed
-from controlplane.qd.cli.local_restore import restore_local
-from controlplane.qd.cli.old_access import decide_for_snapshot, fail_unless_granted
-from controlplane.qd.cli.options import command_line, context_note, destructive_options, may_proceed, offer_namespaces
-from controlplane.qd.cli.restore_choices import choice_options, print_settings
-from controlplane.qd.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
-from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.old_access.decision import OldAccess
-from controlplane.qd.old_access.granting import write_grants
+from controlplane.qd.terminal.options import (
+    command_line,
+    context_note,
+    destructive_options,
+    may_proceed,
+    offer_namespaces,
+)
 from controlplane.recovery.bolt_file import is_bolt_file
 from controlplane.replica.config import parse_initial_cluster
 
@@ -512,7 +518,7 @@ async def _restore_part(
 
 def _object_id(text: str, namespace: str, others: Mapping[ObjectId, KindInfo]) -> ObjectId:
     """Parse KIND/NAME. ``others`` contains kinds that are known only from the snapshot."""
-    from controlplane.qd.cli.kinds import kind_of
+    from controlplane.qd.terminal.kinds import kind_of
     from controlplane.recovery.resources import ObjectId
 
     word, _, name = text.partition("/")

@@ -9,8 +9,16 @@ import click
 
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.client import EtcdClient
-from controlplane.qd.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.qd.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
+from controlplane.qd.terminal.common import (
+    EXIT_REFUSED,
+    EXIT_UNREACHABLE,
+    CliSettings,
+    coroutine,
+    err,
+    fail,
+    settings_of,
+)
 from controlplane.recovery import encryption
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.config import require_local

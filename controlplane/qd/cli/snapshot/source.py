@@ -17,7 +17,7 @@ from typing import Any
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.qd.cli.common import err
+from controlplane.qd.terminal.common import err
 
 _PLAIN = b"QDSNAP\r\n"
 

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.cli.common import coroutine, err, fail
-from controlplane.qd.cli.options import output_option
 from controlplane.qd.cli.snapshot.place import (
     CLUSTER_OPTION,
     KEY_OPTION,
@@ -19,6 +17,8 @@ from controlplane.qd.cli.snapshot.place import (
     open_repository,
     scratch_folder,
 )
+from controlplane.qd.terminal.common import coroutine, err, fail
+from controlplane.qd.terminal.options import output_option
 from controlplane.recovery.backup_check import audit
 from controlplane.recovery.names import ArchivedLog, covered
 from controlplane.recovery.point_in_time import format_time, materialize

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from chaos.app import confinement, session
 from chaos.app.obstacles import NotWorkingError
-from controlplane.qd.cli import options
 from controlplane.qd.cli.main import cli
+from controlplane.qd.terminal import options
 from tests.unit.chaos.app.shop import workload
 
 

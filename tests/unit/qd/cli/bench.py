@@ -18,13 +18,13 @@ from controlplane.client.endpoints import EndpointPool
 from controlplane.client.http_client import HttpClient
 from controlplane.local.pki import Pki
 from controlplane.qd.cli import global_check
-from controlplane.qd.cli.common import CliSettings
 from controlplane.qd.cli.global_check import decision_for
 from controlplane.qd.cli.global_options import Refusal, Use
 from controlplane.qd.cli.main import cli
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
 from controlplane.qd.machine.settings import MachineSettings
+from controlplane.qd.terminal.common import CliSettings
 from controlplane.transport.channel import ChannelCache
 from tests.unit.qd.cli.walk import COMMANDS
 
@@ -191,7 +191,7 @@ def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, snapshot_file: Path) 
         for name in ("insecure_channel", "secure_channel"):
             bench.stop_at(module, name, lambda to, *_, **__: connection(to, None))
     bench.stop_at("chaos.cli", "RemoteCluster", lambda root, agents, tls: f"{root} {connection(agents, tls)}")
-    bench.stop_at("controlplane.qd.cli.live_view", "LiveSections", _live_sections)
+    bench.stop_at("controlplane.qd.console.live_view", "LiveSections", _live_sections)
     for module, names in {
         "controlplane.qd.cli.local": ("bring_up",),
         "controlplane.qd.cli.server": ("warn_about_machine",),

@@ -19,12 +19,12 @@ from controlplane.client.http_client import HttpClient
 from controlplane.kube.backups import BackupStatus, VolumeBackup
 from controlplane.local.pki import Pki
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
-from controlplane.qd.cli.common import CliSettings
 from controlplane.qd.cli.global_options import HONOURED, IRRELEVANT, Refusal, Use
 from controlplane.qd.cli.global_rules import RULES
 from controlplane.qd.cli.main import cli
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.settings import MachineSettings, default_folder
+from controlplane.qd.terminal.common import CliSettings
 from tests.unit.qd.cli.bench import (
     ARGUMENTS,
     DECOY_ENDPOINT,

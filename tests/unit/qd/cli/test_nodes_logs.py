@@ -107,7 +107,7 @@ def test_drain_waits_for_the_disruption_budget_and_goes_on(rig: Rig, monkeypatch
     why = "The disruption budget web is still being processed by the server."
     assert f"waiting to evict pod default/web: {why}\nerror: these pods are still on node-1" in result.stderr
     assert not rig.get(Pod, "web").metadata.HasField("deletionTimestamp")
-    monkeypatch.setattr("controlplane.qd.cli.eviction._REFUSED_S", 0.0)
+    monkeypatch.setattr("controlplane.qd.procedures.eviction._REFUSED_S", 0.0)
     evict = rig.api.evict
 
     async def evict_after_the_budget(request: api_pb2.EvictRequest) -> api_pb2.Object:

@@ -14,11 +14,11 @@ from controlplane.base.errors import ConfigError
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.local.pki import Pki
 from controlplane.qd.cli import bundle, doctor
-from controlplane.qd.cli.common import CliSettings
 from controlplane.qd.cli.status import ClusterStatus
 from controlplane.qd.doctor.check import CheckReport
 from controlplane.qd.doctor.redaction import Redactor
 from controlplane.qd.machine.settings import MachineSettings
+from controlplane.qd.terminal.common import CliSettings
 
 
 @pytest.mark.parametrize(

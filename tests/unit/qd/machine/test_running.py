@@ -24,7 +24,6 @@ from controlplane.base.security.pki import read_certificate
 from controlplane.local.environment import environment
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
-from controlplane.qd.cli.common import CommandError
 from controlplane.qd.cli.join import survives
 from controlplane.qd.cli.server import _greet_founder, greet, run, until_stopped
 from controlplane.qd.machine import life
@@ -44,6 +43,7 @@ from controlplane.qd.machine.running import (
 )
 from controlplane.qd.machine.settings import MachineSettings
 from controlplane.qd.machine.unit import check_unit, install, renew, unit_text
+from controlplane.qd.terminal.common import CommandError
 from controlplane.transport.tls import TlsFiles
 from node.__main__ import main as agent
 from tests.e2e.support import wait_until

@@ -16,7 +16,7 @@ from click.shell_completion import CompletionItem
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
-from controlplane.qd.cli.common import CliSettings
+from controlplane.qd.terminal.common import CliSettings
 
 __all__ = ["SuggestedText", "add_completion", "namespaces", "object_names"]
 

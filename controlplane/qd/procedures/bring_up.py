@@ -29,11 +29,6 @@ from controlplane.local import pods, ports
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Service
-from controlplane.qd.cli.common import err
-from controlplane.qd.cli.local_archive import refuse_plain_archive, with_recipients
-from controlplane.qd.cli.old_access import decide_for_local, fail_unless_granted
-from controlplane.qd.cli.rejoin import wait_members
-from controlplane.qd.cli.waiting import POLL_S, Waiter, wait_nodes
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
@@ -42,6 +37,11 @@ from controlplane.qd.local_cluster.old_processes import refuse_old_processes
 from controlplane.qd.local_cluster.spec import ARCHIVE, RELAY, ClusterSpec, plan
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import finish_grants, save_grants
+from controlplane.qd.procedures.local_archive import refuse_plain_archive, with_recipients
+from controlplane.qd.procedures.old_access import decide_for_local, fail_unless_granted
+from controlplane.qd.procedures.rejoin import wait_members
+from controlplane.qd.procedures.waiting import POLL_S, Waiter, wait_nodes
+from controlplane.qd.terminal.common import err
 
 __all__ = ["bring_up", "shape_of"]
 
@@ -77,7 +77,7 @@ async def bring_up(
         ProcessError: a process ended, or the time limit was reached.
         KeyboardInterrupt: SIGINT or SIGTERM.
     """
-    from controlplane.qd.cli.manifests import read_manifests
+    from controlplane.qd.terminal.manifests import read_manifests
 
     manifests: list[dict[str, Any]] = []
     if manifest is not None:  # check the manifest before anything is started

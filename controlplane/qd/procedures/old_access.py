@@ -14,7 +14,6 @@ import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.pki import Pki
-from controlplane.qd.cli.common import err
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.losses import find_loss
 from controlplane.qd.local_cluster.replaced import save_kept_state
@@ -23,6 +22,7 @@ from controlplane.qd.old_access.decision import OldAccess, decide
 from controlplane.qd.old_access.granting import has_decided
 from controlplane.qd.old_access.grants import Grant
 from controlplane.qd.old_access.reliance import Reliance
+from controlplane.qd.terminal.common import err
 
 __all__ = [
     "decide_for_local",

@@ -11,10 +11,10 @@ import pytest
 from controlplane.base.errors import Code, StatusError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.etcd.rpc_pb2 import Member
-from controlplane.qd.cli import rejoin
-from controlplane.qd.cli.waiting import Waiter
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
+from controlplane.qd.procedures import rejoin
+from controlplane.qd.procedures.waiting import Waiter
 from tests.unit.local.support import script
 from tests.unit.qd.cli.commands import PORT_BASE
 from tests.waiting import wait_until
