@@ -1,19 +1,29 @@
 """The control plane. ``docs/internals/architecture.md`` describes the layers, the path of a write and the invariants.
 
-Start with ``replica.app``, which connects all parts of one replica. A package imports only those in the lines below it.
+Start with ``replica.app``, which connects all parts of one replica.
 
-- Clusters for tests: ``envtest``, ``testing``.
-- Programs for people: ``cli``, ``console``, ``doctor``.
-- Processes on a machine: ``machine`` (a cluster of several machines), ``local`` (a cluster on one machine).
-- One replica: ``server``; its backups: ``recovery``.
-- Acting on objects: ``manager``; ``rebalance``, ``cloud``; ``controllers``, ``scheduler``, ``network``.
-  Beside ``cloud`` is ``forecast``, which predicts the effects of a failure or a drain.
-- An external etcd as the store: ``external``. Finding problems: ``diagnosis``.
-- Kubernetes' API: ``client``, ``rest`` (HTTP), ``api`` (the meaning of requests).
-- etcd's API: ``etcd``; below it consensus (``raft``) and the state machine (``store``).
-- Shared parts: ``transport``, ``kube``, ``base``, and the generated messages in ``pb``.
+Kubernetes' parts:
 
-``config`` has the settings of a replica.
+- etcd: ``etcd`` serves its API, on top of consensus (``raft``) and the state machine (``store``). ``external_etcd``
+  uses a real etcd instead.
+- kube-apiserver: ``api`` gives requests their meaning, and ``rest`` serves them over HTTP. ``node_views`` sends each
+  node the objects that it needs.
+- kube-controller-manager: ``controllers`` and ``rebalance``. kube-scheduler: ``scheduler``.
+- cloud-controller-manager: ``cloud``.
+- client-go: ``client``, and ``kube`` for kinds, selectors and encodings.
+- kubectl and kubeadm: ``qd``.
+
+The processes that run these parts:
+
+- ``replica`` has the store and the API server. It makes backups (``recovery``) and finds problems (``diagnosis``).
+- ``manager`` has the controllers and the scheduler.
+- ``testing`` and ``envtest`` run a whole control plane for a test.
+
+Shared parts:
+
+- ``transport``: gRPC, HTTP ports and TLS. ``network``: routes and firewall rules between machines.
+- ``local``: starts and finds programs on this machine.
+- ``base``: errors, clocks, files and the like. ``pb``: the generated messages.
 """
 
 import sys

@@ -2,7 +2,8 @@
 
 A virtual environment links to the distribution's Python, and keeps its packages in a folder for one version. After an
 upgrade, only the folder of the command is still searched. So the wheel installs this file there, as
-``bin/controlplane/qd/cli/main.py``. Those folders have no ``__init__.py``, so Python prefers the real package (PEP 420).
+``bin/controlplane/qd/cli/main.py``. Those folders have no ``__init__.py``, so Python prefers the real package (PEP
+420).
 """
 
 import shlex

@@ -1,4 +1,4 @@
-"""Test machines: hosts on one switch (``controlplane.qd.local_cluster.faults.hosts``) that run nothing except ``qd``, as users type it.
+"""Test machines: hosts on one switch (``Hosts``) that run nothing except ``qd``, as users type it.
 
 A machine has its own network and its own data folder. It can lose its link or its power. The caller's own process is a
 client outside: it reaches every machine through the switch. All methods block, and need root.

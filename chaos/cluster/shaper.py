@@ -1,7 +1,7 @@
 """Slows down links between network namespaces: it delays every packet of a link and then forwards it, because this
 kernel has no ``netem``.
 
-Runs inside the switch of :mod:`controlplane.qd.local_cluster.faults.hosts`, where the packets of the links are diverted, that is, dropped
+Runs inside the switch of ``Hosts``, where the packets of the links are diverted, that is, dropped
 after this program has received them: ``python -m chaos.cluster.shaper '{...}'``. It reads the packets of a host at the
 host's port of the switch, and sends them out at the port of the receiver. Segments that the kernel has merged, and
 checksums that it leaves to the network card, are forwarded unchanged, with a virtio header before each packet.

@@ -1,4 +1,4 @@
-"""The records of running and unfinished maintenance, and their findings. ``qd.machine.maintenance_lock`` writes them."""
+"""The records of running and unfinished maintenance, and their findings. ``maintenance_lock`` writes them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Keeps the caches of a manager filled while it is not appointed, so that it can take over at once.
 
-A standby runs no watches. It asks its replica for the changes of all kinds once a second (``replica.changes``), and gets
-only the newest version of each object. So a pod that is created, bound and started within that time is handled once.
+A standby runs no watches. It asks its replica for the changes of all kinds once a second (``replica.changes``), and
+gets only the newest version of each object. So a pod that is created, bound and started within that time is handled
+once.
 """
 
 from __future__ import annotations

@@ -33,11 +33,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from controlplane.base import failpoints
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, CorruptStateError, StatusError
 from controlplane.base.formats.encoding import HASHED_WHOLE_FORMAT, KUBERNETES_PLACES_FORMAT
 from controlplane.base.limits import INBOX_BYTES_MAX, INBOX_MESSAGES_MAX
-from controlplane.base.processes import failpoints
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch

@@ -39,10 +39,10 @@ from enum import IntEnum
 from itertools import pairwise
 from typing import Final
 
+from controlplane.base import failpoints
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.base.limits import MIB
-from controlplane.base.processes import failpoints
 from controlplane.raft.disk import Disk, DiskFile, read_all
 from controlplane.raft.metrics import WAL_FSYNC_SECONDS, WAL_TORN_TAILS
 from controlplane.raft.reserve import LogReserve

@@ -29,8 +29,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from controlplane.base import failpoints
 from controlplane.base.errors import Code, ConfigError, CorruptStateError, StatusError, StorageError
-from controlplane.base.processes import failpoints
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
 from controlplane.raft.disk import Disk, read_all

@@ -7,9 +7,9 @@ import gc
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Executor
 
+from controlplane.base import failpoints
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StorageError
-from controlplane.base.processes import failpoints
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.raft import metrics
 from controlplane.raft.config import RaftConfig

@@ -28,9 +28,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, TypeVar
 
+from controlplane.base import failpoints
 from controlplane.base.clock import Clock
 from controlplane.base.errors import CorruptStateError, StoppedError, StorageError
-from controlplane.base.processes import failpoints
 from controlplane.base.timing.rate import TokenBucket
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage, SnapshotAck, SnapshotChunk
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader

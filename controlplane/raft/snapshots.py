@@ -26,10 +26,10 @@ from typing import Self
 
 from google.protobuf.message import DecodeError
 
+from controlplane.base import failpoints
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.base.formats.compression import ZstdError, compress, content_bytes, decompress
 from controlplane.base.limits import MIB
-from controlplane.base.processes import failpoints
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.disk import Disk, DiskFile
 from controlplane.raft.log import HardState, LogOwner, Wal

@@ -30,11 +30,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import failpoints
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.base.files.presence import exists
 from controlplane.base.host.system import sync_to_disk
-from controlplane.base.processes import failpoints
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.disk import RealDisk

@@ -48,10 +48,10 @@ from controlplane.api.ownership.managers import KUBELET
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.encrypted_store import EncryptedStore
+from controlplane.base import failpoints
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError, StoreChangedError
 from controlplane.base.limits import MIB
-from controlplane.base.processes import failpoints
 from controlplane.base.processes.options import split_address
 from controlplane.base.processes.process import KUBERNETES, GcPauses, GcTuning, uncollected, version, watch_loop
 from controlplane.base.processes.signals import STOP_S, on_signals

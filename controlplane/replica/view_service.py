@@ -1,4 +1,4 @@
-"""The replica's side of ``quarterdeck.internal.v1.Views``, which sends each node its view (``controlplane.node_views``)."""
+"""The replica's side of ``quarterdeck.internal.v1.Views``, which sends each node its view (``node_views``)."""
 
 from __future__ import annotations
 

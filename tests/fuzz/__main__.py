@@ -15,7 +15,8 @@ from tests.fuzz import TARGETS
 _REPORTS = Path("reports/fuzz")
 #: Instrumenting all imports would take longer than a run.
 _PARSERS = (
-    "controlplane.base.formats.encoding", "controlplane.qd.machine.movable", "controlplane.rest.spdy", "controlplane.transport.h2",
+    "controlplane.base.formats.encoding", "controlplane.qd.machine.movable", "controlplane.rest.spdy",
+    "controlplane.transport.h2",
     "controlplane.transport.peer_connection", "node.dns", "node.images.unpack", "node.ingress.connections", "tarfile",
     "hpack",
 )  # fmt: skip

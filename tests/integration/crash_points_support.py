@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.processes.failpoints import VARIABLE
+from controlplane.base.failpoints import VARIABLE
 from tests.integration.etcd_rig import free_port
 
 REPOSITORY = Path(__file__).resolve().parents[2]

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.processes import failpoints
+from controlplane.base import failpoints
 from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest

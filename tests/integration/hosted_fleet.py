@@ -1,6 +1,6 @@
 """Three replicas as processes, each on a host of its own. One of them may have a disk of its own.
 
-This module manages the processes and their addresses, and :class:`controlplane.qd.local_cluster.faults.hosts.Hosts` the hosts. Clients
+This module manages the processes and their addresses, and ``Hosts`` the hosts. Clients
 run in the root namespace, which reaches every host, whatever links between the hosts are cut.
 """
 

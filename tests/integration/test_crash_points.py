@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.processes.failpoints import FAILPOINTS
+from controlplane.base.failpoints import FAILPOINTS
 from controlplane.recovery import quarantine
 from tests.integration.crash_points_support import (
     _PATIENCE_S,

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.base.processes.failpoints import FILE_VARIABLE
+from controlplane.base.failpoints import FILE_VARIABLE
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from tests.integration.crash_points_support import patience
 from tests.integration.etcd_rig import free_port

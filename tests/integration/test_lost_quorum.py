@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.processes.failpoints import FAILPOINTS, VARIABLE
+from controlplane.base.failpoints import FAILPOINTS, VARIABLE
 from controlplane.recovery import quarantine
 from controlplane.recovery.lost_quorum import TERM_BUMP, inspect, plan, recover
 from tests.integration.crash_points_support import REPOSITORY, Cluster, patience

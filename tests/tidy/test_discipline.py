@@ -22,7 +22,7 @@ BANNED = {
 #: processes. chaos/, examples/ and tests/ are not checked, because they are outside the system.
 ALLOWED = (
     "controlplane/base/clock.py",
-    "controlplane/base/processes/failpoints.py",  # simulates a slow disk for real processes
+    "controlplane/base/failpoints.py",  # simulates a slow disk for real processes
     "controlplane/base/rand.py",
     "controlplane/qd/cli/",
     "controlplane/local/",

@@ -5,8 +5,8 @@ only HMAC-SHA256 (HS256), so that algorithm signs until every replica supports R
 period of 30 days has its own HMAC key, which is removed when all its tokens have expired.
 
 The first request that needs a key creates it. Deleting the keys below ``/quarterdeck/token-keys/`` invalidates all
-tokens, but a restore brings the keys back. So the store also has their generation (``base.security.revocations``), and a replica
-deletes the keys of a revoked generation before it uses any key.
+tokens, but a restore brings the keys back. So the store also has their generation (``base.security.revocations``), and
+a replica deletes the keys of a revoked generation before it uses any key.
 """
 
 from __future__ import annotations

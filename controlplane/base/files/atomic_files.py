@@ -9,9 +9,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from controlplane.base import failpoints
 from controlplane.base.errors import ConfigError
 from controlplane.base.host.system import sync_directory, sync_to_disk
-from controlplane.base.processes import failpoints
 from controlplane.base.rand import SystemRand
 
 TEMPORARY_PREFIX: Final = ".tmp-"

@@ -1,0 +1,6 @@
+"""Formats of data.
+
+- Bytes: ``encoding`` for writes, and ``compression``.
+- From users: ``text``, ``times`` for durations and times, and ``json_limits``.
+- For users: ``wording`` for messages, and ``markup`` for HTML and XML.
+"""

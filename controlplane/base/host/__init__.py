@@ -1,0 +1,6 @@
+"""What the operating system offers.
+
+- ``system`` has the differences between systems, and ``kernel`` the Linux calls that some builds of Python lack.
+- ``capacity`` finds the processors and the memory that this process may use.
+- Without root: ``user_namespaces``, ``subordinate_ids`` and ``low_ports``.
+"""

@@ -16,7 +16,7 @@ PULSE_SILENT_ROUNDS: Final = 3
 #: A silent machine is dead after this time, so an outage of five seconds ends no connection.
 PULSE_DEAD_S: Final = 7.5
 
-# -- the election of a movable address (``qd.machine.movable``) -----------------------------------------------------------
+# -- the election of a movable address (``qd.machine.movable``) --------------------------------------------------------
 
 ADVERT_S: Final = 0.2
 #: After this time without an advert, the fittest machines begin to probe.
@@ -48,7 +48,7 @@ BAD_DISK_EVICTION_S: Final = 10.0
 #: After a reboot, an agent waits this long for a majority before it starts its stateless pods without one.
 START_ALONE_S: Final = 5.0
 
-# -- requests of replicas to pods and agents (``transport.ports.peer_watch``) -----------------------------------------------------
+# -- requests of replicas to pods and agents (``transport.ports.peer_watch``) ------------------------------------------
 
 #: A machine that has acknowledged nothing for this long is dead.
 PEER_DEAD_S: Final = 7.0

@@ -6,7 +6,7 @@ nothing. So a script can give the same options to all of its commands.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -28,9 +28,10 @@ from controlplane.qd.cli.global_options import (
 )
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.spec import plan
-from controlplane.qd.terminal.common import CliSettings, find_folder, settings_of
+from controlplane.qd.terminal.common import find_folder, settings_of
+from controlplane.qd.terminal.folder_endpoints import addresses_of, endpoints_in
 
-__all__ = ["AS_IN_KUBECTL", "RULES", "addresses_of", "is_reading", "names_other_cluster"]
+__all__ = ["AS_IN_KUBECTL", "RULES", "is_reading"]
 
 #: Returns the folder on which a command acts.
 _Folder = Callable[[click.Context], Path]
@@ -62,30 +63,6 @@ def _nearest_folder(context: click.Context) -> Path:
 # -- comparing options with a folder -----------------------------------------------------------------------------------
 
 
-def addresses_of(endpoints: Iterable[str]) -> set[str]:
-    """Return endpoints in a form in which they can be compared."""
-    return {endpoint.replace("localhost:", "127.0.0.1:") for endpoint in endpoints}
-
-
-def _endpoints_in(folder: Path) -> set[str]:
-    """Return the endpoints of the local cluster in a folder, or those that the machine in it knows."""
-    from controlplane.qd.machine.settings import MachineSettings  # a slow import: cryptography
-
-    with suppress(QuarterdeckError, OSError):  # the command itself reports files that it cannot read
-        if LocalCluster.exists(folder):
-            spec = LocalCluster.open(folder).spec
-            return addresses_of([*spec.endpoints, spec.api_address])
-        if (machine := MachineSettings.load(folder)) is not None:
-            return addresses_of(machine.replicas)
-    return set()
-
-
-def names_other_cluster(settings: CliSettings) -> bool:
-    """Whether the given folder has a cluster to which none of the given endpoints belongs."""
-    own = _endpoints_in(settings.folder) if settings.folder is not None else set()
-    return bool(own) and own.isdisjoint(addresses_of(settings.endpoints))
-
-
 def _is_copy(file: Path, original: Path) -> bool:
     try:
         return file.read_bytes() == original.read_bytes()
@@ -102,7 +79,7 @@ def _own_endpoints(folder_of: _Folder, advice: str = "Leave out the option, or c
 
     def rule(context: click.Context) -> Use | Refusal:
         folder = folder_of(context)
-        is_own = addresses_of(settings_of(context).endpoints) <= _endpoints_in(folder)
+        is_own = addresses_of(settings_of(context).endpoints) <= endpoints_in(folder)
         return IRRELEVANT if is_own else _other_endpoints(folder, advice)
 
     return rule
@@ -111,7 +88,7 @@ def _own_endpoints(folder_of: _Folder, advice: str = "Leave out the option, or c
 def _started_endpoints(context: click.Context) -> Use | Refusal:
     """Accept the endpoints of the cluster that the command starts, even if it does not exist yet."""
     folder = _started_folder(context)
-    own = _endpoints_in(folder)
+    own = endpoints_in(folder)
     if not own:
         with suppress(QuarterdeckError):  # the command itself reports wrong numbers
             spec = plan(**{name: context.params[name] for name in ("replicas", "nodes", "port_base", "store", "hosts")})
@@ -127,7 +104,7 @@ def _this_machine(folder_of: _Folder) -> Rule:
         from controlplane.qd.machine.settings import MachineSettings  # a slow import: cryptography
 
         folder, given = folder_of(context), addresses_of(settings_of(context).endpoints)
-        own = _endpoints_in(folder)
+        own = endpoints_in(folder)
         with suppress(QuarterdeckError, OSError):
             if LocalCluster.exists(folder) and given <= own:
                 return IRRELEVANT
@@ -221,7 +198,7 @@ def _pki_endpoints(context: click.Context) -> Use | Refusal:
     from controlplane.qd.cli.certs import pki_of_command  # a slow import: cryptography
 
     folder = pki_of_command(context).folder
-    is_own = addresses_of(settings_of(context).endpoints) <= _endpoints_in(folder.parent)
+    is_own = addresses_of(settings_of(context).endpoints) <= endpoints_in(folder.parent)
     if is_own or _pki_authority(context) is IRRELEVANT:
         return IRRELEVANT
     return _other_endpoints(folder, "Choose the CA with `qd certs --pki FOLDER`")

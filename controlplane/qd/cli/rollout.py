@@ -11,22 +11,19 @@ from typing import Any
 import click
 
 from controlplane.api.codec import to_dict
-from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.errors import ConfigError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.qd.terminal.common import Client, coroutine, fail, settings_of
 from controlplane.qd.terminal.kinds import KindType, kind_of, label_of, targets
 from controlplane.qd.terminal.options import Seconds, namespace_option, output_option, print_json, print_report
+from controlplane.qd.terminal.rollout_state import RolloutError, rollout_state
 from controlplane.qd.terminal.tables import table
 
-__all__ = ["RolloutError", "rollout", "rollout_state"]
+__all__ = ["rollout"]
 
 _REVISION = "deployment.kubernetes.io/revision"
 _HASH = "pod-template-hash"
 _POLL_S = 0.1
-
-
-class RolloutError(QuarterdeckError):
-    """A rollout failed."""
 
 
 _WHAT = click.argument(
@@ -51,30 +48,6 @@ def _name(what: Sequence[str]) -> str:
 @click.group()
 def rollout() -> None:
     """Follow, undo, pause and restart rollouts of a Deployment."""
-
-
-def rollout_state(deployment: Deployment) -> tuple[str, bool]:
-    """Return a description of a rollout's state, in kubectl's words, and whether the rollout is complete.
-
-    Raises:
-        RolloutError: the rollout will not complete by itself, because its progress deadline has passed.
-    """
-    name, status, wanted = deployment.metadata.name, deployment.status, deployment.spec.replicas
-    if status.observedGeneration < deployment.metadata.generation:
-        return "Waiting for deployment spec update to be observed...", False
-    for condition in status.conditions:
-        if condition.type == "Progressing" and condition.reason == "ProgressDeadlineExceeded":
-            raise RolloutError(f'deployment "{name}" exceeded its progress deadline')
-    head = f'Waiting for deployment "{name}" rollout to finish: '
-    if status.updatedReplicas < wanted:
-        return f"{head}{status.updatedReplicas} out of {wanted} new replicas have been updated...", False
-    if status.replicas > status.updatedReplicas:
-        old = status.replicas - status.updatedReplicas
-        return f"{head}{old} old replicas are pending termination...", False
-    if status.availableReplicas < status.updatedReplicas:
-        have = status.availableReplicas
-        return f"{head}{have} of {status.updatedReplicas} updated replicas are available...", False
-    return f'deployment "{name}" successfully rolled out', True
 
 
 @rollout.command("status")

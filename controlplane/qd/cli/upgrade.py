@@ -1,4 +1,4 @@
-"""``qd upgrade`` replaces the running release on this machine with the installed one; see ``qd.machine.upgrade_steps``."""
+"""``qd upgrade`` replaces the running release on this machine with the installed one; see ``machine.upgrade_steps``."""
 
 from __future__ import annotations
 

@@ -15,10 +15,10 @@ from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import unwrap_any
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 from controlplane.qd.cli.deletion_notice import announce_deletion
-from controlplane.qd.cli.examples import ExampleFile
 from controlplane.qd.cli.global_options import has_own_namespace
 from controlplane.qd.cli.objects import ObjectQuery
 from controlplane.qd.terminal.common import CommandError, api_error_text, coroutine, err, fail, settings_of
+from controlplane.qd.terminal.example_files import ExampleFile
 from controlplane.qd.terminal.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
 from controlplane.qd.terminal.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
 from controlplane.qd.terminal.options import (

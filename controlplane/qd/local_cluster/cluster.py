@@ -38,13 +38,13 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from controlplane.base import failpoints
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.atomic_files import replace_file
 from controlplane.base.files.directories import remove_tree, unmount_below
 from controlplane.base.files.log_files import LOG_FILE_VARIABLE
 from controlplane.base.files.presence import exists, is_dir, is_file
 from controlplane.base.files.private_files import write_private_text
-from controlplane.base.processes import failpoints
 from controlplane.base.processes.options import split_address
 from controlplane.base.processes.signals import STOP_S
 from controlplane.base.security import identity

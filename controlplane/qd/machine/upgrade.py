@@ -1,7 +1,7 @@
 """Plans the upgrade of a cluster, one machine after another: what to do on this machine, and whether it is safe now.
 
 This module only makes decisions, from the status of the replicas and nodes. ``upgrade_steps`` reads the
-status and carries out the plan. A build is the result of ``controlplane.base.processes.process.version``: the release, and an id
+status and carries out the plan. A build is the result of ``process.version``: the release, and an id
 of its code.
 
 The next step depends on what is running, not on a record of earlier steps. So if a command or its machine fails, run

@@ -18,8 +18,8 @@ from rich.text import Text
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.qd.cli.examples import ExampleFile
 from controlplane.qd.terminal.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
+from controlplane.qd.terminal.example_files import ExampleFile
 from controlplane.qd.terminal.options import (
     Seconds,
     output_option,

@@ -168,7 +168,7 @@ class ObservabilityServer:
         return self._port
 
     async def start(self, listening: socket.socket | None = None) -> None:
-        """Start to serve. The socket must come from :func:`~controlplane.transport.ports.listener.bind_http` with the same
+        """Start to serve. The socket must come from ``listener.bind_http`` with the same
         address. Without a socket, the address is bound here.
 
         Raises:

@@ -11,7 +11,7 @@ import time
 import pytest
 import yaml
 
-from controlplane.qd.cli.examples import examples_folder
+from controlplane.qd.terminal.example_files import examples_folder
 
 
 @pytest.mark.slow

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from controlplane.base import failpoints
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
-from controlplane.base.processes import failpoints
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.qd.cli.recover import recover as command
 from controlplane.raft.disk import RealDisk

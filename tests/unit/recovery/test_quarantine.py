@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base import failpoints
 from controlplane.base.errors import CorruptStateError, StorageError
-from controlplane.base.processes import failpoints
 from controlplane.recovery import quarantine
 
 

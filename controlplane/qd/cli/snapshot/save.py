@@ -10,6 +10,7 @@ import click
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.client import EtcdClient
 from controlplane.qd.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
+from controlplane.qd.procedures.save_snapshot import save_snapshot
 from controlplane.qd.terminal.common import (
     EXIT_REFUSED,
     EXIT_UNREACHABLE,
@@ -22,18 +23,12 @@ from controlplane.qd.terminal.common import (
 from controlplane.recovery import encryption
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.config import require_local
-from controlplane.recovery.download import download_snapshot
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.object_store import is_url, open_objects
 from controlplane.recovery.repository import BackupKeys, Repository
 from controlplane.recovery.snapshot_file import describe_file
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-
-
-async def save_snapshot(settings: CliSettings, path: Path) -> tuple[int, int]:
-    """Call ``download_snapshot`` for the command's cluster."""
-    return await download_snapshot(settings.resolve_endpoints(), settings.credentials(), path)
 
 
 @click.command()

@@ -1,8 +1,8 @@
 """Relays the TCP connections between the processes of a cluster on loopback. Its links can be cut, delayed, limited in
 bandwidth, reset and closed slowly, without root. TLS passes through unchanged.
 
-``python -m controlplane.qd.local_cluster.faults.relay FOLDER`` relays until it is stopped. It is configured through files. So a fault
-outlives the process that created it, and any process can remove it::
+``python -m controlplane.qd.local_cluster.faults.relay FOLDER`` relays until it is stopped. It is configured through
+files. So a fault outlives the process that created it, and any process can remove it::
 
     FOLDER/links.json        the listen address and the target of each link (written when the cluster starts)
     FOLDER/faults/NAME.json  one fault: its kind, its links and its parameters; removing the file removes the fault

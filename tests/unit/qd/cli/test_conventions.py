@@ -1,4 +1,4 @@
-"""All commands follow the conventions of ``controlplane.qd.terminal.options``. A new command must be classified here."""
+"""All commands follow the conventions of ``qd.terminal.options``. A new command must be classified here."""
 
 from __future__ import annotations
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base import failpoints
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.processes import failpoints
 
 
 @pytest.fixture(autouse=True)
@@ -44,7 +44,7 @@ def test_an_error_comes_at_every_hit_or_at_the_one_named() -> None:
 
 def test_a_delay_waits_at_every_hit_until_it_is_disarmed(monkeypatch: pytest.MonkeyPatch) -> None:
     waits_s: list[float] = []
-    monkeypatch.setattr("controlplane.base.processes.failpoints.time.sleep", waits_s.append)
+    monkeypatch.setattr("controlplane.base.failpoints.time.sleep", waits_s.append)
     failpoints.arm("wal.sync.before=delay:500")
     assert failpoints.delays
     for name in ("wal.sync.before", "wal.sync.after", "wal.sync.before"):
