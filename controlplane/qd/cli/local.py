@@ -187,12 +187,13 @@ def _place_of(archive: str) -> str:
 async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
     console = Console(highlight=False, soft_wrap=True, markup=False, emoji=False)
     scoped = CliSettings(tuple(cluster.spec.endpoints), cluster.root)
-    from controlplane.qd.cli import status as status_module
+    from controlplane.qd.cli.status import render
+    from controlplane.qd.terminal.cluster_status import gather
 
     shared = await shared_address(cluster, timeout_s=_SHARED_START_S)
     kubeconfig = write_kubeconfig(cluster, shared)  # before any output, because a pipe such as `| head` may close
-    found = await status_module.gather(scoped)
-    status_module.render(found, console)
+    found = await gather(scoped)
+    render(found, console)
     spec = cluster.spec
     console.print()
     if spec.store:

@@ -22,9 +22,9 @@ from controlplane.qd.machine.status import (
     ReplicaRow,
     StoreRow,
     ask_replicas,
-    read_status,
 )
-from controlplane.qd.terminal.common import EXIT_REFUSED, CliSettings, coroutine, settings_of
+from controlplane.qd.terminal.cluster_status import gather
+from controlplane.qd.terminal.common import EXIT_REFUSED, coroutine, settings_of
 from controlplane.qd.terminal.tables import table
 
 __all__ = [
@@ -34,7 +34,6 @@ __all__ = [
     "ReplicaRow",
     "StoreRow",
     "ask_replicas",
-    "gather",
     "render",
     "status",
 ]
@@ -43,18 +42,6 @@ __all__ = [
 _PROBLEMS_MAX, _RISKS_MAX, _CALLERS_MAX = 30, 5, 3
 #: Callers with a smaller share of a processor are not worth a line.
 _LOAD_MIN = 0.1
-
-
-async def gather(settings: CliSettings) -> ClusterStatus:
-    """Ask every replica for its status, and one of them for the nodes and pods.
-
-    Raises:
-        ConfigError: no cluster was given and there is none here.
-    """
-    endpoints = settings.resolve_endpoints()
-    return await read_status(
-        endpoints, settings.credentials(), settings.local_at(endpoints), are_saved=not settings.endpoints
-    )
 
 
 def render(found: ClusterStatus, console: Console) -> None:

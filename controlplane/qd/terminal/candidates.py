@@ -60,7 +60,7 @@ def _nodes(context: click.Context) -> Iterable[str]:
 
 def _replicas(context: click.Context) -> Iterable[str]:
     async def ask() -> list[str]:
-        from controlplane.qd.cli.status import gather
+        from controlplane.qd.terminal.cluster_status import gather
 
         return [replica.name for replica in (await gather(settings_at(context))).replicas]
 

@@ -2,4 +2,19 @@
 
 from __future__ import annotations
 
-__all__ = []
+from controlplane.qd.machine.status import ClusterStatus, read_status
+from controlplane.qd.terminal.common import CliSettings
+
+__all__ = ["gather"]
+
+
+async def gather(settings: CliSettings) -> ClusterStatus:
+    """Ask every replica for its status, and one of them for the nodes and pods.
+
+    Raises:
+        ConfigError: no cluster was given and there is none here.
+    """
+    endpoints = settings.resolve_endpoints()
+    return await read_status(
+        endpoints, settings.credentials(), settings.local_at(endpoints), are_saved=not settings.endpoints
+    )

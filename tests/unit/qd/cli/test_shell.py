@@ -25,9 +25,9 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc
-from controlplane.qd.cli.status import gather
 from controlplane.qd.machine import status
 from controlplane.qd.procedures.save_snapshot import save_snapshot
+from controlplane.qd.terminal.cluster_status import gather
 from controlplane.qd.terminal.common import CliSettings
 from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
