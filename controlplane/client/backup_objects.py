@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import SystemRand
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient, ConflictError, NotFoundError
@@ -23,7 +23,6 @@ from controlplane.kube.backups import (
     BackupSettings,
     BackupStatus,
     JsonRecord,
-    OrderCause,
     RestoreOrder,
     VolumeBackup,
     claim_of,
@@ -216,12 +215,7 @@ async def give_order(client: ApiClient, volume: PersistentVolume, order: Restore
 
     Raises:
         ConflictError: the volume has got another directory since it was read.
-        ConfigError: the controller is of release 0.5.0, and would restore only one volume of the group.
     """
-    if (len(order.group) > 1 or order.undoes) and order.cause != OrderCause.NEW_CLUSTER:
-        report = (await client.get(ConfigMap, NAME, namespace=NAMESPACE)).data.get("volumes")
-        if report and '"settledMs"' not in report:
-            raise ConfigError("the cluster cannot change the volumes of a pod together yet; finish its upgrade first")
     order = order if order.id else replace(order, id=SystemRand().token(4).hex())
     for tries_left in reversed(range(_ORDER_TRIES)):
         live = read(await client.get(VOLUMES, volume.metadata.name), PersistentVolume)

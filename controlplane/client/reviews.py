@@ -74,7 +74,6 @@ class Reviews:
                         if answer.status == HTTPStatus.CREATED:
                             status: Mapping[str, Any] = (await answer.json())["status"]
                             return status
-                        # Replicas of earlier releases refuse reviews from nodes.
                         failures.append(f"{endpoint}: status {answer.status}")
                 except (aiohttp.ClientError, TimeoutError) as error:
                     failures.append(f"{endpoint}: {str(error) or 'timeout'}")

@@ -122,7 +122,7 @@ def _leaderless(replicas: Sequence[ReplicaAnswer], heard: _Heard) -> Iterator[Cl
 def _silent(
     replicas: Sequence[ReplicaAnswer], heard: _Heard, known: Mapping[str, tuple[str, str]], effect: str
 ) -> Iterator[ClusterFinding]:
-    # Replicas of older releases, and replicas on an etcd cluster, do not report which members they can reach.
+    # Replicas on an etcd cluster do not report which members they can reach.
     telling = [status for status in heard.values() if status.wall_ms and not status.store_members]
     reached = [{m.name for m in status.members if not m.unreached} for status in telling]
     linked = set.intersection(*reached) if reached else set()

@@ -53,10 +53,7 @@ KIND_ENTRIES_MAX: Final = 500
 SUBJECT_ENTRIES_MAX: Final = 100
 TEXT_BYTES_MAX: Final = 400
 _TIMEOUT_S: Final = 3.0
-_ADVICE: Final = {
-    Code.UNIMPLEMENTED: "this replica's release has no timeline; run `qd upgrade`",
-    Code.PERMISSION_DENIED: "the timeline covers all namespaces, so reading it needs the role quarterdeck:on-call",
-}
+_DENIED: Final = "the timeline covers all namespaces, so reading it needs the role quarterdeck:on-call"
 
 
 class ClusterTimeline:
@@ -141,7 +138,7 @@ async def read_copies(
             timeline.merge(answer.entries)
         except grpc.aio.AioRpcError as failure:
             error = to_api_error(failure, write=False)
-            errors[endpoint] = ApiError(error.code, _ADVICE[error.code]) if error.code in _ADVICE else error
+            errors[endpoint] = ApiError(error.code, _DENIED) if error.code == Code.PERMISSION_DENIED else error
 
     try:
         await asyncio.gather(*map(read, endpoints))

@@ -373,15 +373,12 @@ async def revoke(context: click.Context, name: str, is_machine: bool | None, dry
             return  # the running machine needs its files, and replaces the administrator's certificate itself
     else:
         pki.revocations().revoking(common_names(name, is_machine), SystemClock().wall_ms()).add_to(pki.revoked_names)
-        err.print(
-            f"revoked: if no replica uses this folder, copy {pki.revoked_names} beside the ca.crt of one replica. "
-            f"Replicas of earlier releases each need {pki.revoked.name}"
-        )
+        err.print(f"revoked: if no replica uses this folder, copy {pki.revoked_names} beside the ca.crt of one replica")
     for issued in found:
         try:
             pki.revoke(issued.path)
         except ConfigError as error:
-            err.print(f"{pki.revoked.name}, which only earlier releases need, is unchanged: {error}")
+            err.print(f"the name is revoked, but {pki.revoked.name} is unchanged: {error}")
 
 
 @certs.command()

@@ -11,12 +11,11 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.client.backup_objects import list_objects
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.objects import is_before_0_7
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.qd.machine.admin import ClusterAdmin
-from controlplane.qd.machine.cluster import JoinedReplica, has_majority_without, old_replicas, replica_statuses
+from controlplane.qd.machine.cluster import JoinedReplica, has_majority_without, replica_statuses
 from controlplane.qd.machine.newcomer import ask_member, identify
 from controlplane.qd.machine.own_certificates import if_answered
 from controlplane.qd.machine.removal import revoke_absent, revoke_machines
@@ -28,8 +27,6 @@ from controlplane.transport.tls import Reloader
 __all__ = [
     "common_names",
     "machine_credentials",
-    "old_replicas",
-    "replica_statuses",
     "revoke_deleted_nodes",
     "revoke_in_cluster",
     "revoke_removed",
@@ -51,15 +48,15 @@ async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_ma
     statuses = await replica_statuses(endpoints, tls)
     async with ClusterAdmin(endpoints, tls, err.print) as admin:
         store, api = admin.store, admin.api
-        nodes = {one.metadata.name: one.status.nodeInfo.kubeletVersion for one in await list_objects(api, Node)}
-        if name == ADMIN.name and (old_replicas(statuses) or not has_authority_key(pki.folder.parent)):
-            raise ConfigError("the machines could not replace that certificate: upgrade all, and put ca.key back here")
+        nodes = {one.metadata.name for one in await list_objects(api, Node)}
+        if name == ADMIN.name and not has_authority_key(pki.folder.parent):
+            raise ConfigError("the machines could not replace that certificate: put ca.key back here")
         has_replica = is_machine is not False and any(one.name == name for one in statuses)
         if has_replica:
             _check_majority(name, statuses)
         if is_machine is None and (has_replica or name in nodes):
             is_machine = True
-        known = await _known_names(admin, tls, statuses) | nodes.keys() if is_machine is None else {name}
+        known = await _known_names(admin, tls, statuses) | nodes if is_machine is None else {name}
         (await revoke_names(store, tls, common_names(name, is_machine), clock.wall_ms())).add_to(pki.revoked_names)
         await admin.report(f"revoked all certificates of {name}")
     await clock.sleep(SPREAD_S)
@@ -76,9 +73,6 @@ async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_ma
         err.print("it could join again if it has a valid token: see `qd token list`")
     if has_replica:
         err.print(f"a control-plane replica has the CA's key, so also run: qd member remove {name}; qd certs rotate")
-    versions = nodes | {one.name: status.version for one, status in statuses.items() if status is not None}
-    if old := sorted(one for one, version in versions.items() if is_before_0_7(version) and one != name):
-        err.print(f"warning: these machines accept the certificates until you upgrade them: {', '.join(old)}")
 
 
 async def _known_names(admin: ClusterAdmin, tls: Reloader, members: Collection[JoinedReplica]) -> set[str]:

@@ -10,7 +10,6 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.security.identity import Identity
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
-from controlplane.qd.machine.cluster import old_replicas, replica_statuses
 from controlplane.qd.terminal.common import CliSettings, err
 
 __all__ = ["bind_role", "namespace_of_role"]
@@ -24,13 +23,6 @@ _WORKLOADS: Final = {"pods", "deployments", "replicasets", "statefulsets", "daem
 async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: str) -> str:
     """Give a user this role, in place of the role from an earlier call. Without a namespace, that of the earlier role
     stays. Return the namespace, which is empty for all of them. Raises ApiError and ConfigError."""
-    statuses = await replica_statuses(settings.resolve_endpoints(), settings.credentials())
-    if old := old_replicas(statuses):
-        raise ConfigError(f"the release of {', '.join(old)} would give this user full access: first run `qd upgrade`")
-    if silent := [one.name for one, status in statuses.items() if status is None]:
-        err.print(
-            f"warning: if {', '.join(silent)} returns with a release before 0.7.0, it gives this user full access"
-        )
     name = _BINDING_PREFIX + who.name
     async with settings.http() as http:
         bindings = await _bindings(http)

@@ -247,7 +247,7 @@ async def _run(cluster: LocalCluster, config: Path) -> None:
                 click.echo(local_prometheus.graph_url(address))
                 err.print(f"Run `{hints.program()} chaos run leader-kill`, and reload the page.")
             if not is_ready and time.monotonic() > deadline_s:
-                fail("Prometheus found no control-plane replica; restart the cluster if an older release started it")
+                fail("Prometheus found no control-plane replica; see `qd status`")
             await asyncio.sleep(_POLL_S)
     finally:
         if processes.pid(PROMETHEUS) == pid:

@@ -21,8 +21,6 @@ RULES: Final = "alerts.yml"
 DASHBOARD: Final = "dashboard.json"
 #: The certificate of every replica has this name.
 SERVER_NAME: Final = "kubernetes"
-#: The agents of these releases serve only ``/metrics`` on their HTTP port.
-_OLD_AGENTS: Final = r"v0\.[0-5]\..*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +76,10 @@ def configuration(
         return {"job_name": name, **settings, "relabel_configs": [labeled, *relabeling]}
 
     def of_agents(name: str, path: str, **settings: Any) -> dict[str, Any]:
-        without_old = {"source_labels": ["__meta_quarterdeck_version"], "regex": _OLD_AGENTS, "action": "drop"}
         return job(
             name,
             {"source_labels": ["node"], "target_label": "instance"},
             {"target_label": "metrics_path", "replacement": path},
-            *([] if path == "/metrics" else [without_old]),
             metrics_path=path,
             honor_labels=True,
             http_sd_configs=discovery.sources("nodes"),

@@ -308,7 +308,7 @@ class _Run:
             if waited_s >= timeout_s:
                 return f"the pods are not spread after {timeout_s:g} s"
             if waited_s >= _BEGIN_S and not self._has_begun:
-                return "the cluster begins no move: check `qd status`, and upgrade machines that run an older release"
+                return "the cluster begins no move: check `qd status`"
 
     def _current(self, plan: _Plan) -> ReplicaSet | None:
         meta = plan.workload.replica_set.metadata

@@ -127,7 +127,7 @@ async def shared_address(cluster: LocalCluster, *, timeout_s: float) -> str | No
                 else:
                     if address is None:
                         return None
-                    # Agents of earlier releases serve only the second address.
+                    # Agents on hosts of their own serve only the second address.
                     for found in (cluster.spec.api_address, f"{address[0]}:{address[1]}"):
                         if await _answers(cluster, *split_address(found)):
                             return found

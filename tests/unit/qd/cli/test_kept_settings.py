@@ -24,8 +24,7 @@ from tests.unit.qd.cli.rig import Rig
 
 
 @pytest.fixture
-def pki(monkeypatch: pytest.MonkeyPatch) -> Pki:
-    monkeypatch.setattr("controlplane.qd.cli.certs_roles.replica_statuses", AsyncMock(return_value={}))
+def pki() -> Pki:
     return Pki.create(Path("pki"))
 
 
