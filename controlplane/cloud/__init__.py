@@ -9,7 +9,6 @@ Start with ``provider``, the interface that each cloud must implement. ``local``
 - ``view`` has the cached objects and the scheduler's simulation. ``scale_up`` and ``scale_down`` plan with it.
 - ``templates`` predicts the Node of a new machine, and ``machines`` follows requested machines until they are ready.
 - ``protection`` has the rules that keep a node, and ``node_marks`` the taints of a node that goes.
-- ``node_groups`` is unused. It keeps the functions of release 0.5.0 for programs that import them.
 
 The package can run in the leader (``--cloud-provider``) or as a separate process (``python -m controlplane.cloud``).
 """

@@ -45,7 +45,7 @@ def protected_nodes(
     for name, node in nodes.items():
         let_others_run()
         if hosts is None:
-            found[name] = "the replicas are unknown, because the Service kubernetes does not list them; upgrade them"
+            found[name] = "the replicas are unknown, because the Service kubernetes does not list them"
         elif name in hosts or any(one.address in hosts for one in node.status.addresses):
             found[name] = "its machine runs a replica of the control plane"
         elif label := next((one for one in _CONTROL_PLANE_LABELS if one in node.metadata.labels), ""):

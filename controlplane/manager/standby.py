@@ -83,7 +83,7 @@ class StandbyCaches:
             except UnavailableError as error:
                 log.debug("event=catching_up_again reason=%s", error)
                 await self._clock.sleep(_RETRY_S)
-            except ApiError as error:  # for example, the replica has an earlier release
+            except ApiError as error:
                 log.warning("event=listing_all_objects reason=%s", error)
                 for _, informer in self._followed():
                     informer.invalidate()

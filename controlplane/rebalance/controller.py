@@ -5,8 +5,7 @@ Invariant: a move never lowers the number of ready pods, and deletes no pod of a
 until it is available, and then deletes the old one. To cancel a move, the rebalancer removes the annotations, and the
 ReplicaSet controller deletes a pod that is not ready. ``spec.replicas`` never changes, so autoscalers are not affected.
 
-All state is in the objects, so the next leader continues a move. A manager of an earlier release sees a surplus pod,
-and deletes one that is not ready, or else one on the most crowded node.
+All state is in the objects, so the next leader continues a move.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ class MovingNodes:
         elif self._clock.monotonic() - self._asked_s >= _FRESH_S:
             try:
                 connected = await self._connected()
-            except ApiError as error:  # as from a replica of an earlier release
+            except ApiError as error:
                 log.debug("event=sessions_unknown reason=%s", error)
                 connected = ()
             self.names = self._with_agent.difference(connected) if len(connected) >= _CONNECTED_MIN else ()

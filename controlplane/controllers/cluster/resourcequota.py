@@ -26,8 +26,8 @@ __all__ = ["ResourceQuotaController"]
 
 #: Delay before a recount, so that objects that are deleted together are counted together.
 _GATHER_S: Final = 0.1
-#: Interval between regular recounts. They are needed because a replica of an older release, or one that does not know
-#: the quota yet, creates objects without counting them.
+#: Interval between regular recounts. They are needed because a replica that does not know a quota yet creates objects
+#: without counting them.
 _RECOUNT_S: Final = 300.0
 #: Delay before a count is repeated that found more than the status had. That count may have missed objects that were
 #: created before the quota applied, or have included one whose charge was published afterwards.

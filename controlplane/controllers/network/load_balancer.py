@@ -56,9 +56,6 @@ _ANNOTATED_S: Final = 1.0
 _GATHER_S: Final = 0.1
 #: Foreign addresses in an Ingress are replaced only after this time, so that two controllers cannot write in a loop.
 _FOREIGN_S: Final = 30.0
-#: After the upgrade of an agent, the Ingress server of the earlier release serves until the new one has started. It
-#: would stop if the status left its node out.
-_UPGRADED_S: Final = 20.0
 _ALL_INGRESSES: Final = "the Ingresses"
 _INGRESS_PORTS: Final = frozenset({f"{HTTP_PORT}/TCP", f"{HTTPS_PORT}/TCP"})
 _BY_HOST_PORT: Final = "host-port"
@@ -82,8 +79,6 @@ class NodeLoadBalancer(Controller):
         self._ingresses = env.caches.of(INGRESSES)
         self._classes = env.caches.of(INGRESS_CLASSES)
         self._namespaces = env.caches.of(Namespace)
-        #: Until then, no movable address is given out.
-        self._upgraded_s = 0.0
         self.on_lead()
         self._pods.add_index(_BY_HOST_PORT, host_ports_of)
         self._services.add_index(_BALANCED, lambda one: [_BALANCED] if _is_balanced(one) else [])
@@ -119,9 +114,6 @@ class NodeLoadBalancer(Controller):
         self.enqueue(_PLAN, _GATHER_S)
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
-        was_older = old is not None and serves_ingresses(old) and not supports_movable(old)
-        if was_older and new is not None and supports_movable(new):
-            self._upgraded_s = self.env.clock.monotonic() + _UPGRADED_S
         if self._placements and _role_of(old) != _role_of(new):
             self._plan_soon()
 
@@ -187,9 +179,8 @@ class NodeLoadBalancer(Controller):
             self._placements,
         )
         pool = MovableAddresses.of(self._namespaces.get(NAMESPACE))
-        wait_s = self._upgraded_s - self.env.clock.monotonic()
         taken = self._external_ports(pool)
-        self._placements = publish(claims, on_nodes, self._placements, nodes, pool, taken, just_upgraded=wait_s > 0)
+        self._placements = publish(claims, on_nodes, self._placements, nodes, pool, taken)
         served = {queue_key(one) for one in ingresses}
         self._released = (self._released | self._served) - served
         changed, self._changed = self._changed | (served ^ self._served), set()
@@ -203,7 +194,7 @@ class NodeLoadBalancer(Controller):
             self.enqueue(f"Service:{queue_key(service)}")
         for key in changed:
             self.enqueue(f"Ingress:{key}")
-        return wait_s if wait_s > 0 else None
+        return None
 
     def _external_ports(self, pool: MovableAddresses) -> dict[tuple[str, str], str]:
         """Return the Services that name a movable address in ``externalIPs``, by address and port."""

@@ -93,8 +93,7 @@ def balancer_address(node: Node | None) -> str:
 
 
 def supports_movable(node: Node) -> bool:
-    """Whether a node serves movable addresses, and its own one even if no status publishes that. Kubelets and agents of
-    earlier releases do not."""
+    """Whether a node serves movable addresses, and its own one even if no status publishes that. Kubelets do not."""
     return SUPPORT_ANNOTATION in node.metadata.annotations
 
 
@@ -169,21 +168,16 @@ def publish(
     nodes: Collection[Node],
     pool: MovableAddresses,
     taken: Mapping[tuple[str, str], str],
-    *,
-    just_upgraded: bool = False,
 ) -> dict[str, NodePlacement]:
     """Add the movable and the published addresses to the result of :func:`place`.
 
     Args:
         taken: the other users of addresses, by address and port.
-        just_upgraded: parts of an agent of an earlier release may still run.
     """
     ready = {ip: node for node in nodes if (ip := balancer_address(node))}
     unable = {ip for ip, node in ready.items() if not supports_movable(node)}
     cordoned = {ip for ip, node in ready.items() if node.spec.unschedulable} - unable
-    # During an upgrade, a machine of the earlier release may hold the address, and would not serve it.
-    is_upgrading = just_upgraded or any(PROXY_ANNOTATION in ready[ip].metadata.annotations for ip in unable)
-    is_open = not is_upgrading and any(map(supports_movable, nodes))
+    is_open = any(map(supports_movable, nodes))
     ports = _MovablePorts(pool, taken, nodes)
     current = {one.user: _current_address(one, before.get(one.user), pool) for one in claims}
 

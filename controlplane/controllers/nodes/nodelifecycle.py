@@ -173,7 +173,6 @@ class NodeLifecycle(Controller):
             cut_off_s=self._cut_off_s,
             revision=self._revision,
             moved=self._moved,
-            is_upgrade=self._table.is_upgrade(now_s),
             renewals=renewals,
             marked_alive=self._marked_alive,
         )

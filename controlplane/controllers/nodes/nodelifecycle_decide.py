@@ -355,7 +355,6 @@ def decide(
     cut_off_s: float | None = None,
     revision: int = 0,
     moved: bool = True,
-    is_upgrade: bool = False,
     renewals: Sequence[float] = (),
     marked_alive: Container[str] = (),
 ) -> Parts[LifecycleDecision]:
@@ -366,8 +365,6 @@ def decide(
         cut_off_s: when most nodes were last down.
         revision: the revision of the store when the current term began.
         moved: whether agents may lack the new addresses of the replicas, if there was a restore.
-        is_upgrade: whether a replica of an earlier release may lead next. Such a leader would immediately evict all
-            pods from a node with the ``not-ready:NoExecute`` taint, instead of waiting until their toleration expires.
         renewals: for each ready node without an agent, a time after which it has renewed its Lease.
         marked_alive: names of nodes for which :func:`is_marked_alive` is known to hold. This only saves time.
     """
@@ -403,7 +400,7 @@ def decide(
         yield
         awaited = moved and now_s < case.awaited_until(config.restore_grace_s)
         if case.verdict.health is NodeHealth.NOT_READY:
-            may_evict = down + unable <= most_of_all and not is_upgrade
+            may_evict = down + unable <= most_of_all
         else:
             may_evict = case.given_up or case.drained or (witnessed and not brake and not awaited)
         intents.extend(_intents(case, may_evict=may_evict, awaited=awaited))

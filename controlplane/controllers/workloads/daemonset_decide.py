@@ -16,7 +16,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.controllers.workloads.replicaset_decide import pod_of
 from controlplane.controllers.workloads.revisions import HASH_LABEL
 from controlplane.controllers.workloads.rollout_decide import resolve_count
-from controlplane.kube.agent_support import is_old_agent, unsupported_by_old_agents, unsupported_in_pod
+from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
@@ -90,8 +90,6 @@ def fits(spec: PodSpec, node: Node) -> tuple[bool, bool]:
     if spec.nodeName not in ("", node.metadata.name) or not selects_node(spec, node):
         return False, False
     if (runs_only_images(node) and needs_host_programs(spec)) or (runs_our_agent(node) and unsupported_in_pod(spec)):
-        return False, False
-    if is_old_agent(node) and unsupported_by_old_agents(spec):
         return False, False
     refused = [t.effect for t in node.spec.taints if not tolerates(spec.tolerations, (t.key, t.value, t.effect))]
     return not {"NoSchedule", "NoExecute"} & set(refused), "NoExecute" not in refused

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from controlplane.kube.agent_support import is_old_agent, unsupported_by_old_agents, unsupported_in_pod
+from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
 from controlplane.kube.protections import Protection, ProtectionDemand, lacked_by
 from controlplane.pb.k8s.core_v1_pb2 import Node
@@ -21,7 +21,6 @@ class _Program(Enum):
     ONLY_IMAGES = auto()
     #: The node runs our agent, which cannot run all that a kubelet can.
     OUR_AGENT = auto()
-    OLD_AGENT = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +32,6 @@ class _Needs(NamedTuple):
     host_programs: bool
     #: The field of the pod or of its volumes that our agents cannot run; empty if there is none.
     unsupported: str
-    #: The field that needs an upgraded agent.
-    too_new: str
     demands: tuple[ProtectionDemand, ...]
     has_runtime_class: bool
 
@@ -49,8 +46,7 @@ class NodeProgram(Plugin[_Needs]):
     def pod_key(pod: PendingPod) -> _Needs:
         host_programs = needs_host_programs(pod.spec)
         unsupported = unsupported_in_pod(pod.spec) or pod.claims.unsupported
-        too_new = unsupported_by_old_agents(pod.spec)
-        return _Needs(host_programs, unsupported, too_new, pod.demands, bool(pod.spec.runtimeClassName))
+        return _Needs(host_programs, unsupported, pod.demands, bool(pod.spec.runtimeClassName))
 
     @staticmethod
     def node_facts(node: Node) -> Iterator[Hashable]:
@@ -59,8 +55,6 @@ class NodeProgram(Plugin[_Needs]):
         if runs_our_agent(node):
             yield _Program.OUR_AGENT
             yield from map(_Lacks, lacked_by(node))
-            if is_old_agent(node):
-                yield _Program.OLD_AGENT
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         if self.key.host_programs:
@@ -68,11 +62,6 @@ class NodeProgram(Plugin[_Needs]):
         if self.key.unsupported:
             reason = f"node(s) run Quarterdeck's agent, which does not support {self.key.unsupported}"
             yield reason, self.snapshot.having(_Program.OUR_AGENT)
-        elif self.key.too_new:
-            yield (
-                f"node(s) need an upgrade of their agent for {self.key.too_new}",
-                self.snapshot.having(_Program.OLD_AGENT),
-            )
         for demand in self.key.demands:
             if lacking := self.snapshot.having(_Lacks(demand.protection)):
                 yield f"node(s) cannot enforce {demand.refusal}", lacking

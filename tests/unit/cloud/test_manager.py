@@ -16,11 +16,23 @@ from controlplane.cloud.manager import CloudControllers
 from controlplane.cloud.provider import CloudError, Instance, NodeGroup
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from tests.unit.cloud.manager_support import World, at_work, shown
-from tests.unit.cloud.node_groups_support import machine, waiting
 from tests.unit.controllers.objects import node, pod
 
 ZONE = "topology.kubernetes.io/zone"
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
+
+
+def machine(name: str) -> Node:
+    made = node(name)
+    made.status.allocatable["cpu"].string = "4"
+    return made
+
+
+def waiting() -> Pod:
+    made = pod("waiting", node="", phase="Pending")
+    made.spec.containers.add().resources.requests["cpu"].string = "2"
+    made.status.conditions.add(type="PodScheduled", status="False", reason="Unschedulable")
+    return made
 
 
 @pytest.fixture

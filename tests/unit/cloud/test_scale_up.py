@@ -51,6 +51,15 @@ def test_a_pod_that_no_new_node_helps_causes_no_growth_and_learns_why(waiting, w
     assert why in notices(made)[waiting.metadata.name]
 
 
+@pytest.mark.parametrize(("runtime", "grow"), [("process://1", {}), ("containerd://1.7.0", {"g": 1})])
+def test_only_a_group_of_kubelets_grows_for_a_pod_that_agents_cannot_run(runtime, grow):
+    member = node("a")
+    member.status.nodeInfo.containerRuntimeVersion = runtime
+    member.status.nodeInfo.kubeletVersion = "v1.34.3"
+    waiting = pod("p", volumes=[{"name": "v", "volumeSource": {"csi": {"driver": "d.example.com"}}}])
+    assert plan([member], [FULL, waiting]).grow == grow
+
+
 def test_a_lost_pod_does_not_keep_a_new_node_for_its_replacement_out_of_its_zone():
     nodes = [node("a", zone="x"), node("b", zone="x"), node("dead", ready=False, zone="x")]
     original = pod("web-0", "dead", **make.apart("web", ZONE))

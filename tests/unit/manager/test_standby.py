@@ -39,7 +39,7 @@ async def test_a_standby_writes_nothing_and_takes_over_at_once_without_listing(r
     assert [replica.lists[resource] for resource in ("pods", "nodes", "replicasets", "jobs")] == [1, 1, 1, 1]
 
 
-@pytest.mark.parametrize("trouble", ["none", "compaction", "earlier release", "was appointed before"])
+@pytest.mark.parametrize("trouble", ["none", "compaction", "refused changes", "was appointed before"])
 async def test_a_new_manager_counts_the_last_pods_of_its_predecessor(replica, trouble):
     """Its watches are slow here, so only catching up shows these pods to the manager."""
     if trouble == "was appointed before":
@@ -51,7 +51,7 @@ async def test_a_new_manager_counts_the_last_pods_of_its_predecessor(replica, tr
     await replica.create_as_predecessor(owner, "lost")
     await replica.pass_time(1)
     replica.watches_deliver.clear()
-    replica.serves_changes = trouble != "earlier release"
+    replica.serves_changes = trouble != "refused changes"
     await replica.create_as_predecessor(owner, "a", "b")
     await replica.cluster.delete("pods", "lost")
     await replica.appoint()
@@ -60,7 +60,7 @@ async def test_a_new_manager_counts_the_last_pods_of_its_predecessor(replica, tr
     await replica.pass_time(1)
     names = await replica.cluster.names("pods")
     assert (len(names), names[:2]) == (3, ["a", "b"])
-    assert replica.lists["pods"] == (2 if trouble in ("compaction", "earlier release") else 1)
+    assert replica.lists["pods"] == (2 if trouble in ("compaction", "refused changes") else 1)
 
 
 async def test_a_manager_whose_fence_was_refused_stands_by_again(replica):

@@ -4,14 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.cloud.node_groups import decide, waits
-from controlplane.cloud.provider import NodeGroup
-from controlplane.kube.agent_support import (
-    DECLARED_FEATURES,
-    unsupported_in_claim,
-    unsupported_in_pod,
-    unsupported_in_volume,
-)
+from controlplane.cloud.view import waits
+from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_pod, unsupported_in_volume
 from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim, PodSpec
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
@@ -99,26 +93,9 @@ def test_the_scheduler_names_the_field_and_chooses_a_kubelet():
     assert where(table(agent, with_kubelet()), with_csi("p"), with_csi("q")) == ["k", "k"]
 
 
-def test_a_pod_with_restart_rules_waits_for_an_upgraded_agent():
-    old, new, waiting = with_runtime("a"), with_runtime("b"), pod("p")
-    new.status.declaredFeatures.extend(DECLARED_FEATURES)
-    waiting.spec.containers[0].restartPolicyRules.add(action="Restart")
-    assert "need an upgrade of their agent for restartPolicyRules" in why(table(old), waiting)
-    assert where(table(old, new), waiting) == ["b"]
-
-
 def test_pods_that_differ_only_in_an_unsupported_field_are_not_of_one_class():
     planned = run(table(with_runtime("a")), pod("first"), with_csi("second"), pod("third"))
     assert [one.candidate.pod.metadata.name for one in planned.placements] == ["first", "third"]
-
-
-@pytest.mark.parametrize("members", [("a",), ()])
-def test_a_group_of_agents_does_not_grow_for_a_pod_that_needs_a_kubelet(members):
-    waiting, nothing = with_csi("p"), frozenset()
-    group = NodeGroup(name="g", size_min=0, size_max=3, nodes=members)
-    facts = {"busy": nothing, "idle": nothing, "lost": nothing, "for_kubelets": frozenset({waiting.metadata.uid})}
-    assert not decide(group, {"a": with_runtime("a")}, [waiting], **facts).grow
-    assert decide(group, {"a": with_kubelet()}, [waiting], **facts).grow
 
 
 def test_no_group_grows_for_a_pod_with_resource_claims():

@@ -20,7 +20,7 @@ class Movable(Balanced):
     async def support(self, *names: str, networks: str = "10.0.0.0/24") -> None:
         for name in names:
             await self.change(Node, name, {"metadata": {"annotations": {SUPPORT_ANNOTATION: networks}}})
-        await self.live(21.0)
+        await self.live(2.0)
 
     async def set_pool(self, *more: str) -> None:
         text = MovableAddresses((API, *more), 7410).encode()
@@ -41,31 +41,29 @@ async def r() -> AsyncIterator[Movable]:
         await made.add_node("n1", BOTH[0])
         await made.add_node("n2", BOTH[1])
         await made.lead()
-        await made.support("n1")
+        await made.support("n1", "n2")
         yield made
     finally:
         await made.stop()
 
 
-async def test_the_movable_address_is_published_once_all_agents_serve_it(r: Movable) -> None:
+async def test_the_movable_address_is_published_with_the_nodes_that_cannot_serve_it(r: Movable) -> None:
     await r.add_service("web", 8080)
     await r.add_ingress("web")
-    await r.set_pool()
     assert (await r.of_service("web"), await r.of_ingress("web")) == (BOTH, BOTH)
-    await r.support("n2")
+    await r.set_pool()
     await r.live(2.0)
     assert (await r.of_service("web"), await r.of_ingress("web")) == ([API], [API])
     assert await r.served_on(BOTH[0], "web") == {API, BOTH[0]}
     annotations = (await r.client.get(INGRESS_CLASSES, "quarterdeck")).metadata.annotations
     assert (annotations[NODES_ANNOTATION], annotations[MOVABLE_ANNOTATION]) == (",".join(BOTH), API)
 
-    await r.add_node("older", "10.0.0.3")
+    await r.add_node("kubelet", "10.0.0.3")
     await r.live(0.5)
     assert await r.of_service("web") == [API, "10.0.0.3"]
 
 
 async def test_two_services_with_one_port_need_two_addresses_and_keep_them(r: Movable) -> None:
-    await r.support("n2")
     await r.set_pool()
     await r.add_service("a", 8080)
     await r.add_service("b", 8080)
@@ -81,7 +79,6 @@ async def test_two_services_with_one_port_need_two_addresses_and_keep_them(r: Mo
 
 
 async def test_a_service_does_not_get_the_port_of_the_api_or_of_an_external_ip(r: Movable) -> None:
-    await r.support("n2")
     await r.set_pool()
     await r.add_service("earlier", 8080, type="ClusterIP", externalIPs=[API])
     for name, port, why in (("api", 7410, "belongs to the API"), ("web", 8080, "is used by Service default/earlier")):
@@ -100,7 +97,6 @@ async def test_an_address_that_no_node_can_hold_is_not_published(r: Movable) -> 
 
 
 async def test_a_service_gets_the_address_that_it_asks_for(r: Movable) -> None:
-    await r.support("n2")
     await r.set_pool(SECOND)
     await r.add_service("web", 8080, loadBalancerIP=SECOND)
     await r.add_service("typo", 9090, loadBalancerIP="10.0.0.110")
@@ -109,7 +105,6 @@ async def test_a_service_gets_the_address_that_it_asks_for(r: Movable) -> None:
 
 
 async def test_an_address_follows_the_pods_of_only_one_service(r: Movable) -> None:
-    await r.support("n2")
     await r.set_pool(SECOND)
     for port, (name, app) in enumerate((("a", "one"), ("b", "two"), ("c", "three"), ("d", "one")), 8080):
         await r.add_service(name, port, externalTrafficPolicy="Local", selector={"app": app})

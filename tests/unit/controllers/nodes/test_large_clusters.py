@@ -11,7 +11,7 @@ from controlplane.base.timing.failure_timings import (
     VOLUME_FENCE_S,
     heartbeat_interval_s,
 )
-from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport, SessionReportAck
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship
 
@@ -75,15 +75,6 @@ async def test_the_agents_of_a_dead_leader_have_time_to_move_one_after_the_other
         await s.lead(1)
         await beat_slowly(s, 3, *living)
         assert s.events.reasons == []
-
-
-async def test_agents_speed_up_at_once_under_a_leader_of_an_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with ship() as s:
-        agents = await grown(s)
-        earlier = SessionReportAck(leading=True)
-        monkeypatch.setattr(SessionReportAck, "FromString", lambda _data: earlier)
-        await s.pass_time(0.6)
-        assert [agent.all("heartbeat_ack")[-1].slack_ms for agent in agents] == [0, 0, 0]
 
 
 def reports_of(s: Ship, monkeypatch: pytest.MonkeyPatch) -> list[SessionReport]:

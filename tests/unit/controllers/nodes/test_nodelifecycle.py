@@ -22,7 +22,6 @@ from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import BAD_DISK
 from controlplane.kube.pod_mobility import lost_mark
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
-from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, DEAD, RECOVERED, SUSPECT, Ship, ship
@@ -90,19 +89,6 @@ async def test_replaced_pods_wait_five_minutes_for_a_failed_disk(why) -> None:
             (True, False)
         ] * 2
         assert next_eviction_s == pytest.approx(289, abs=1)
-
-
-async def test_no_taint_drives_pods_away_that_a_replica_of_an_earlier_release_would_evict_at_once() -> None:
-    async with ship() as s:
-        agents = await s.agents(3)
-        earlier = SessionReport(replica="r9", replica_boot_id="1", sequence=1)
-        s.rig.table.report(earlier, s.rig.clock.monotonic())
-        agents[1].not_ready = "container runtime is down"
-        await s.pass_time(1.0, *agents)
-        assert await s.node("n1") == ("False", "", ["not-ready"])
-        s.rig.table.report(SessionReport(replica="r9", replica_boot_id="2", spares_pods=True), s.rig.clock.monotonic())
-        await s.pass_time(0.5, *agents)
-        assert await s.node("n1") == ("False", "", ["not-ready", "not-ready"])
 
 
 async def test_a_killed_node_is_suspect_then_dead_and_its_pods_are_lost_within_three_seconds() -> None:
