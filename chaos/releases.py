@@ -18,7 +18,7 @@ from typing import Final
 from controlplane.base import releases
 from controlplane.base.errors import ConfigError
 
-__all__ = ["RELEASES", "newest", "source_of"]
+__all__ = ["RELEASES", "newest", "qd_script", "source_of"]
 
 #: Version -> commit.
 RELEASES: Final[Mapping[str, str]] = {one.number: one.commit for one in releases.RELEASES}
@@ -55,6 +55,13 @@ def source_of(version: str, into: Path, *, repository: Path = _REPOSITORY) -> Pa
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tree:
         tree.extractall(into, filter="data")
     return into
+
+
+def qd_script(python: Path, source: Path) -> str:
+    """Return the script that pip would write for the command ``qd`` of a source tree."""
+    is_0_9 = (source / "controlplane/cli/main.py").exists()
+    module = "controlplane.cli.main" if is_0_9 else "controlplane.qd.cli.main"
+    return f"#!{python}\nfrom {module} import main\n\nmain()\n"
 
 
 def _commit_of(version: str, repository: Path) -> str:

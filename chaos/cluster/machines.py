@@ -26,6 +26,8 @@ from typing import Final
 import psutil
 
 from chaos.cluster.undo import FaultError
+from chaos.releases import qd_script
+from controlplane.base.files.atomic_files import replace_file
 from controlplane.base.files.directories import unmount_below
 from controlplane.local.ports import free_port
 from controlplane.local.processes import Processes
@@ -84,11 +86,19 @@ class Machines:
     # -- equipment ---------------------------------------------------------------------------------------------------
 
     def install(self, name: str, release: Path) -> None:
-        """Install a release in the place where the machine's programs look for it. This replaces an earlier release."""
+        """Install a source tree in the place where the machine's programs look for it, and replace the machine's
+        command ``qd``, as pip does."""
         link = self.folder / f"installed-{name}"
         link.unlink(missing_ok=True)
         link.symlink_to(release, target_is_directory=True)
         self._installed[name] = link
+        script = qd_script(Path(sys.executable), release)
+        self.program(name).parent.mkdir(exist_ok=True)
+        replace_file(self.program(name), script.encode(), mode=0o755, durable=False)
+
+    def program(self, name: str) -> Path:
+        """Return the path of a machine's command ``qd``."""
+        return self.folder / f"{name}-bin" / "qd" if name in self._installed else qd_program()
 
     def add_disk(self, name: str, size_mib: int) -> None:
         """Give the machine's data folder a file system of its own, in memory. Call this before any machine starts."""
@@ -132,7 +142,7 @@ class Machines:
             and not (self.folder / name / "machine.json").exists()
         )
         store = ("--store", self.start_etcd()) if is_founder else ()
-        self.start(name, [str(qd_program()), *words, *place, *store])
+        self.start(name, [str(self.program(name)), *words, *place, *store])
 
     def start_etcd(self) -> str:
         """Start an empty etcd, and return its address. :meth:`stop_etcd` ends it."""
@@ -161,7 +171,7 @@ class Machines:
         for folder in (lib, media):
             folder.mkdir(exist_ok=True)
         setup = 'mount --bind "$1" /var/lib && mount --bind "$2" /media && hostname "$3" && PATH="$4:$PATH"'
-        words = [str(lib), str(media), name, str(qd_program().parent)]
+        words = [str(lib), str(media), name, f"{self.program(name).parent}:{qd_program().parent}"]
         return ["unshare", "--uts", "--mount", "sh", "-c", f"{setup} && exec {line}", "sh", *words]
 
     def start(self, name: str, command: Sequence[str]) -> subprocess.Popen[bytes]:
@@ -269,7 +279,7 @@ class Machines:
 
     def command(self, name: str) -> list[str]:
         """Return the ``qd`` command of a machine."""
-        return [str(qd_program()), "--folder", str(self.folder / name)]
+        return [str(self.program(name)), "--folder", str(self.folder / name)]
 
     def qd(self, name: str, *words: str) -> str:
         """Run ``qd WORDS`` on a machine, and return its output. The command must succeed."""

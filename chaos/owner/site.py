@@ -131,7 +131,7 @@ class Site:
             await self.qd(name, *line, *self.set_up_options(line, name, name))
             self.boot(name)
             await run_in_thread(self.machines.wait_said, name, "runs: ")
-        await self.qd(first, "api-address", self.cluster.address)
+        await self.qd(first, "address", "api", self.cluster.address)
         ports = [{"containerPort": ROWS_PORT, "hostPort": ROWS_PORT}]
         rows = [one for name, claim in CLAIMS.items() for one in rows_objects(claim, name, ports=ports)]
         web = [one for one in application(2) if one["kind"] != "Ingress"]  # it would cost a process on each machine

@@ -88,7 +88,7 @@ async def start_machines(cluster: MachineCluster, say: Callable[[str], None], *o
         if cluster.installed:  # an earlier release is set up in the order of its manual
             await joining
         say(f"{first}: qd address api {cluster.address}")
-        await run_in_thread(machines.qd, first, "api-address", cluster.address)
+        await run_in_thread(machines.qd, first, "address", "api", cluster.address)
         await joining
     finally:
         joining.cancel()

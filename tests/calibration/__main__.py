@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 
-from chaos.releases import RELEASES, source_of
+from chaos.releases import newest, qd_script, source_of
 from controlplane.base.errors import ConfigError
 from tests.calibration.cases import Case, case_of, manifests_of
 from tests.calibration.command import has_cluster, run_app
@@ -42,14 +42,14 @@ def seeds_of(text: str) -> list[int]:
 
 def command_of(release: str | None) -> Path:
     """Return the program ``qd``. A release gets an environment with our libraries, so that its nodes run it too."""
-    ours = Path(sys.executable).with_name("qd")
     if release is None:
-        return ours
+        return Path(sys.executable).with_name("qd")
     home, libraries = _CACHE / release, Path(sysconfig.get_path("purelib"))
     venv.create(home, symlinks=True)
+    source = source_of(release, home / "source")
     files = {
-        f"{libraries.relative_to(sys.prefix)}/release.pth": f"{source_of(release, home / 'source')}\n{libraries}\n",
-        "bin/qd": ours.read_text().replace(sys.prefix, str(home)),
+        f"{libraries.relative_to(sys.prefix)}/release.pth": f"{source}\n{libraries}\n",
+        "bin/qd": qd_script(home.absolute() / "bin" / "python", source),
     }
     add_files(home, files, {})
     return home / "bin" / "qd"
@@ -114,7 +114,7 @@ def main() -> int:
     parser.add_argument("seeds", nargs="?", default=f"{fresh}-{fresh + 100}", help="as 7,10-20; default: 100 fresh")
     parser.add_argument("--jobs", type=int, choices=range(1, 17), default=3, metavar="N", help="simultaneous runs")
     parser.add_argument("--loops", type=int, default=2, help="busy loops beside the odd seeds")
-    parser.add_argument("--release", choices=RELEASES, help="measure this release")
+    parser.add_argument("--release", choices=[newest()], help="measure this release")
     parser.add_argument("--into", type=Path, help="resume this folder; default: reports/calibration/COMMIT")
     given = parser.parse_args()
     try:
