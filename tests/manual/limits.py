@@ -1,4 +1,4 @@
-"""The page about limits. Its numbers are the constants of the code."""
+"""The page about limits. The numbers in its tables are the constants of the code."""
 
 from __future__ import annotations
 
@@ -42,6 +42,34 @@ from node.runtime import secret_memory, terminal_helper
 from node.serving import exec as node_exec
 from node.serving import forward as node_forward
 from tests.manual.markdown import table
+
+_HEAD = """# Limits
+
+Plan a cluster with the first two sections and with [Sizing](../operating/sizing.md). The tables list all limits.
+
+## Missing features
+
+- **IPv6 and dual stack:** pods, Services and movable addresses use only IPv4.
+- **Encryption between pods:** their traffic is neither encrypted nor authenticated.
+- **OIDC, and webhooks for authentication or authorization:** use
+  [certificates or service accounts](../operating/access.md), and RBAC.
+- **KMS:** [encryption at rest](../operating/access.md#encryption-at-rest) reads its keys from a file.
+- **User namespaces, AppArmor and SELinux:** on machines, `hostUsers: false` and own SELinux types need kubelets, and
+  `appArmorProfile` needs containerd. Otherwise the pod [does not run](runtimes.md#protections).
+- **ResourceClaims** are stored, but never allocated.
+- **CSI drivers and device plugins**, as for GPUs, need [kubelets](../operating/stock-parts.md#kubelets).
+
+## Sizes to plan for
+
+- Every control-plane replica keeps the whole state in memory, with its history, up to [a quota](#store).
+- Each node gets a /24 for its pods, so the default /16 allows 256 nodes. The range cannot change later.
+- You can raise `--max-request-bytes` to 3 MiB. The data of a ConfigMap may have 1 MiB.
+- History is kept for five minutes (`--auto-compaction-retention`). A watcher that is further behind must list again.
+- A [large history](#load-on-a-replica) is compacted earlier. Its last 30 s stay, unless they exceed twice the limit.
+  Large writes are slowed meanwhile, so that one client cannot fill the store. With a longer retention, a retention in
+  revisions or `STORE=etcd`, there is no early compaction, and no write is slowed.
+- Deleting very many keys at once [delays other writes](etcd-api.md#large-requests), so delete in parts.
+- A [retry](grpc.md#request-ids) is recognized only as long as its request id is remembered."""
 
 #: The code limits computations by steps. Users think in time.
 _STEPS_A_SECOND = 2_000_000
@@ -215,8 +243,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
 
 
 def page() -> Iterator[str]:
-    yield "# All limits"
-    yield "[Limits](../operating/limits.md) explains the few limits that matter when you plan a cluster."
+    yield _HEAD
     for title, rows in _SECTIONS.items():
         yield f"## {title}"
         yield table(("what", "limit"), ((what, f"{n:,}" if isinstance(n, int) else n) for what, n in rows.items()))
