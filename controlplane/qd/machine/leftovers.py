@@ -3,7 +3,7 @@ controlplane.qd.machine.leftovers FOLDER`` after the command has ended.
 
 After a crash, the replica, the agent and the pods keep running, and systemd starts a new command for them some seconds
 later. If the service is stopped before that, no command is left that could stop them. In that case this program stops
-them as the command would have. The units of all releases start it by this name.
+them as the command would have. Installed units contain the name of this module.
 """
 
 from __future__ import annotations

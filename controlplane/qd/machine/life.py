@@ -41,6 +41,7 @@ from controlplane.qd.machine.restored import finish_recovery
 from controlplane.qd.machine.routes import watch_network
 from controlplane.qd.machine.running import COMMAND, REPLICA, MachineProcesses, check_ports
 from controlplane.qd.machine.settings import MachineSettings, has_authority_key, pki_of
+from controlplane.qd.machine.unit import repair_own_unit
 from controlplane.qd.machine.upkeep import NodeUpkeep, ReplicaUpkeep
 from controlplane.qd.old_access.granting import finish_grants
 from controlplane.transport.tls import Reloader
@@ -71,6 +72,7 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
         ConfigError, ProcessError: a process does not start, or ended soon after its start.
     """
     clock = SystemClock()
+    repair_own_unit(running.folder, running.say)
     pki_of(running.folder).complete_pairs()
     if is_removed(running.folder):
         raise MachineRemovedError.of(running.folder)

@@ -31,6 +31,7 @@ __all__ = [
     "remove_exemption",
     "remove_unit",
     "renew",
+    "repair_own_unit",
     "speaks_to_journal",
     "stop_service",
     "unit_text",
@@ -57,11 +58,12 @@ _TIMEOUT_S: Final = 60.0
 _SERVES_S: Final = 60.0
 _POLL_S: Final = 0.5
 _ASK_S: Final = 2.0
+_LEFTOVERS_MODULE: Final = "controlplane.qd.machine.leftovers"
+#: The name of that module in the units that 0.9.0 and earlier releases wrote.
+_OLD_LEFTOVERS_MODULE: Final = "controlplane.machine.leftovers"
 #: The program runs in the background, because systemd waits for this command before it restarts the service. It is not
 #: needed if the machine's command ended normally and has stopped all processes itself.
-_LEFTOVERS: Final = (
-    '[ "$$SERVICE_RESULT $$EXIT_CODE" = "success exited" ] || "$$0" -m controlplane.qd.machine.leftovers "$$1" &'
-)
+_LEFTOVERS: Final = f'[ "$$SERVICE_RESULT $$EXIT_CODE" = "success exited" ] || "$$0" -m {_LEFTOVERS_MODULE} "$$1" &'
 _NO_PYTHON: Final = (
     '[ -x "$$0" ] || echo "error: $$0 no longer exists, probably because Python was upgraded. Create the virtual '
     'environment anew, and install Quarterdeck again"'
@@ -267,6 +269,26 @@ def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *,
         _write(folder, machine, path)
         _run(["systemctl", "daemon-reload"])
         say(f"rewritten: {path}")
+
+
+def repair_own_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS) -> None:
+    """Correct the module's name in a unit of 0.9.0 or earlier, if this process is the unit's service.
+
+    The owner may have restarted the service without `qd upgrade`, which calls :func:`renew`. Nobody has asked for this
+    change, so the other lines stay as they are. A failure is only a warning, because the machine can still run.
+    """
+    if not is_installed(folder, units=units):
+        return
+    path = units / NAME
+    try:
+        before = path.read_bytes()
+        after = before.replace(_OLD_LEFTOVERS_MODULE.encode(), _LEFTOVERS_MODULE.encode())
+        if after != before and is_the_service():
+            write_public(path, after)
+            _run(["systemctl", "daemon-reload"])
+            say(f"rewritten: {path}")
+    except (ConfigError, OSError) as error:
+        say(f"warning: cannot renew {path} ({error}). If the service is stopped after a crash, its processes stay")
 
 
 def remove_exemption(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import io
 import os
 import pwd
+import re
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,8 +18,9 @@ from controlplane.local.environment import environment
 from controlplane.qd.cli.join import join
 from controlplane.qd.cli.server import read_machine_settings
 from controlplane.qd.machine.tokens import JoinToken
-from controlplane.qd.machine.unit import install, remove_exemption
+from controlplane.qd.machine.unit import install, remove_exemption, repair_own_unit
 from tests.e2e.support import REPOSITORY
+from tests.unit.local.support import script
 from tests.unit.qd.machine.settings_support import a_machine
 
 TOKEN, OTHER = (JoinToken("abcdef", letter * 26, "a" * 52) for letter in "sz")
@@ -35,6 +38,47 @@ def test_only_our_own_exemption_from_needrestart_is_removed(tmp_path: Path, text
     assert path.exists()
     remove_exemption(folder, print, units=units)
     assert path.exists() == stays
+
+
+@pytest.fixture
+def old_unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A unit of 0.9.0 with a line of its owner. It runs the machine in the folder ``m``, and this process is its
+    service. A stand-in for systemctl notes its arguments in the file ``asked``."""
+    install(a_machine(tmp_path / "m"), print, units=tmp_path, booted=tmp_path / "no-systemd")
+    path = tmp_path / "quarterdeck.service"
+    path.write_text(path.read_text().replace("controlplane.qd.machine", "controlplane.machine") + "Alias=own.service\n")
+    script(tmp_path / "systemctl", f'echo "$@" >>{tmp_path}/asked; echo {os.getpid()}')
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("INVOCATION_ID", "1")
+    return path
+
+
+def test_the_service_repairs_a_unit_of_0_9_0_once_and_keeps_its_other_lines(tmp_path: Path, old_unit: Path) -> None:
+    said: list[str] = []
+    repair_own_unit(tmp_path / "m", said.append, units=tmp_path)
+    repair_own_unit(tmp_path / "m", said.append, units=tmp_path)
+    assert said == [f"rewritten: {old_unit}"]
+    (module,) = re.findall(r" -m (\S+)", old_unit.read_text())
+    assert find_spec(module) is not None
+    assert old_unit.read_text().endswith("Alias=own.service\n")
+    assert (tmp_path / "asked").read_text().endswith("daemon-reload\n")
+
+
+def test_only_the_service_of_a_unit_repairs_it(tmp_path: Path, old_unit: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A command in a terminal may belong to another environment, while the service still has 0.9.0."""
+    before = old_unit.read_text()
+    repair_own_unit(tmp_path / "another-machine", print, units=tmp_path)
+    monkeypatch.delenv("INVOCATION_ID")
+    repair_own_unit(tmp_path / "m", print, units=tmp_path)
+    assert old_unit.read_text() == before
+
+
+def test_a_failed_repair_of_the_unit_is_a_warning(tmp_path: Path, old_unit: Path) -> None:
+    script(tmp_path / "systemctl", f'[ "$1" = show ] && echo {os.getpid()}')
+    said: list[str] = []
+    repair_own_unit(tmp_path / "m", said.append, units=tmp_path)
+    (warning,) = said
+    assert warning.startswith(f"warning: cannot renew {old_unit} (systemctl daemon-reload")
 
 
 def test_processes_get_a_home_although_systemd_sets_none(monkeypatch: pytest.MonkeyPatch) -> None:
