@@ -158,7 +158,8 @@ chaos: setup ## Run the standard chaos experiments; about 10 minutes
 ## SEED=N                  repeat the faults of an earlier run
 ## PROMETHEUS=1            also judge the alerts and metrics
 ## RULES="FILE ..."        the same, with your own rules
-	@$(BIN)/qd chaos all $(CHAOS_UP) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(ONLY:%=--only %) $(if $(filter-out 0 off no,$(PROMETHEUS)),--prometheus) $(RULES:%=--rules %)
+	@$(BIN)/qd local up $(CHAOS_UP) --apply examples/web.yaml
+	@$(BIN)/qd chaos run --verbose $(or $(ONLY),--standard) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(if $(filter-out 0 off no,$(PROMETHEUS)),--prometheus) $(RULES:%=--rules %)
 
 soak: setup ## Inject random faults until a check fails; takes SEED too
 ## HOURS=1                 the longest duration
@@ -167,7 +168,7 @@ soak: setup ## Inject random faults until a check fails; takes SEED too
 
 restores: setup ## Change settings and restore at random (root, restic); takes SEED, STORE
 ## COUNT=20 JOBS=3         the number of histories, and how many run at a time
-## RELEASE=0.8.0           test this earlier release
+## RELEASE=0.9.0           test this earlier release
 ## BREAK=local|machines    instead, break such a cluster, and follow the printed advice
 	@$(BIN)/python -m chaos.owner $(BREAK:%=--break %) $(COUNT:%=--histories %) $(JOBS:%=--jobs %) $(SEED:%=--seed %) $(RELEASE:%=--release %)
 

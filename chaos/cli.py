@@ -54,9 +54,10 @@ from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
 from chaos.run.search import FaultSearch
 from chaos.run.soak import soak
-from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, reading, verify
+from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, reading
 from chaos.workload.load import Rates
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.wording import counted
 from controlplane.base.host.capacity import usable_cores
 from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
@@ -70,7 +71,6 @@ from controlplane.qd.terminal.candidates import SuggestedText
 from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.qd.terminal.example_files import ExampleFile
 from controlplane.qd.terminal.options import (
-    GroupWithAliases,
     Seconds,
     offer_namespaces,
     output_option,
@@ -91,7 +91,7 @@ _SET: Final = "set"
 _SEED_MAX: Final = 2**31 - 1
 
 
-@click.group(cls=GroupWithAliases, aliases=("all", "dry-run", "verify"))
+@click.group()
 def chaos() -> None:
     """Inject faults into the local cluster under load, and check the recorded history."""
 
@@ -259,51 +259,6 @@ async def demo(
     context.exit(EXIT_CODES[found.verdict])
 
 
-@chaos.command("all")
-@_if_started
-@_rate
-@_slack
-@_seed
-@click.option(
-    "--repeat",
-    default=1,
-    show_default=True,
-    type=click.IntRange(min=1, max=1000),
-    help="Number of trials of each experiment.",
-)
-@click.option("--only", multiple=True, metavar="NAME", help="Run only this experiment of the set; repeatable.")
-@_prometheus
-@output_option
-@click.pass_context
-@coroutine
-async def run_all(
-    context: click.Context,
-    /,
-    rate: float,
-    slack: float,
-    seed: int | None,
-    repeat: int,
-    only: Sequence[str],
-    output: str,
-    prometheus: bool = False,
-    rules: Sequence[Path] = (),
-    **wanted: Any,
-) -> None:
-    """Run the standard set of experiments one after the other, and print a table of the results.
-
-    Starts a cluster if none is running here, and leaves it running.
-    """
-    began = time.monotonic()
-    chosen = _patient(_of_the_set(only), slack)  # unknown names are refused before a cluster is started
-    monitoring = _monitoring(prometheus, rules, slack)
-    cluster = await _started(settings_of(context), **wanted)
-    verdict = await interruptible(
-        _play(lambda *_: nullcontext(cluster), chosen, _chosen(seed), repeat, _rates(rate, slack), output, monitoring)
-    )
-    err.print(f"finished after {time.monotonic() - began:.0f} s; the cluster is still running")
-    context.exit(EXIT_CODES[verdict])
-
-
 def _patient(chosen: Iterable[Experiment], slack: float) -> list[Experiment]:
     """Adapt the experiments to a busy machine, and say so."""
     if slack == 1:
@@ -324,17 +279,6 @@ def _rates(writes: float, slack: float) -> Rates:
     )
 
 
-def _of_the_set(only: Sequence[str]) -> list[Experiment]:
-    """Return the experiments of the set, or only those named in ``only``. Raises ConfigError if a name is not in the
-    set."""
-    known = catalogue()
-    found = [e for e in (experiments.read(name, known) for name in experiments.names()) if _SET in e.tags]
-    names = [e.name for e in found]
-    if strange := [name for name in only if name not in names]:
-        raise ConfigError(f"--only {strange[0]}: not in the set, which contains: {', '.join(names)}")
-    return [e for e in found if not only or e.name in only]
-
-
 @chaos.command()
 @click.argument("names", nargs=-1, metavar="NAME|FILE...", type=_EXPERIMENT)
 @click.option("--all", "every", is_flag=True, help="Run every experiment that this cluster supports.")
@@ -343,7 +287,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 @click.option("--machines", is_flag=True, help="Run every experiment that creates its own machines. Needs root.")
 @click.option(
     "--release",
-    type=click.Choice(list(releases.RELEASES)),
+    type=click.Choice([releases.newest()]),
     help="Install this earlier release on the machines that experiments create. Needs a git clone.",
 )
 @_target
@@ -392,7 +336,8 @@ async def run(
     An experiment with the tag `machines` needs root and no running cluster: it creates and removes its own machines.
     """
     known, settings, choice = catalogue(), settings_of(context), _choice(context, **application)
-    names = [*names, *(each.name for each in _of_the_set(()))] if standard else names
+    if standard:
+        names = [*names, *(name for name in experiments.names() if _SET in experiments.read(name, known).tags)]
     allow_commands |= is_dry  # a dry run starts none of them
     if (every or machines) == bool(names):
         raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
@@ -585,18 +530,6 @@ async def describe(context: click.Context, /, name: str, output: str, **applicat
     print_report(output, {**head, **steps, "budgets": dict(experiment.settings.budgets), "text": text}, text)
 
 
-@chaos.command("dry-run")
-@click.argument("names", nargs=-1, required=True, metavar="NAME|FILE...", type=_EXPERIMENT)
-@_target
-@_agents
-@_seed
-@output_option
-@click.pass_context
-def dry_run_command(context: click.Context, /, **given: Any) -> None:
-    """The same as `qd chaos run --dry-run`."""
-    context.invoke(run, is_dry=True, **given)
-
-
 @chaos.command()
 @_target
 @_agents
@@ -618,8 +551,7 @@ async def heal(context: click.Context, /, agents: str, **application: Any) -> No
     with reached(settings, agents, whole=False) as cluster:
         stopped = sorted(set(cluster.names) - set(cluster.running()))
         count = await interruptible(heal_cluster(cluster, timed_printer(err), _choice(context, **application)))
-    faults = "1 fault" if count == 1 else f"{count} faults"
-    done = f"undid {faults}" if count else f"started {', '.join(stopped)}"
+    done = f"undid {counted(count, 'fault')}" if count else f"started {', '.join(stopped)}"
     click.echo(f"{done}; the control plane serves, every pod is Ready" if count or stopped else "nothing to undo")
 
 
@@ -687,9 +619,7 @@ async def report(context: click.Context, folder: Path | None, agents: str, outpu
 @click.option("--owner", is_flag=True, help="With --machines: repeat, kill and overlap maintenance commands instead.")
 @click.option("--trials", type=click.IntRange(1, _SEED_MAX), help="With --machines: end after this many seeds.")
 @click.option("--keep-going", is_flag=True, help="With --machines: count failures instead of shrinking the first one.")
-@click.option(
-    "--release", type=click.Choice(list(releases.RELEASES)), help="With --machines: test this earlier release."
-)
+@click.option("--release", type=click.Choice([releases.newest()]), help="With --machines: test this earlier release.")
 @output_option
 @click.pass_context
 @coroutine
@@ -742,7 +672,6 @@ async def soak_command(
 
 chaos.add_command(agent)
 chaos.add_command(app)
-chaos.add_command(verify)
 
 
 def _chosen(seed: int | None) -> int:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import io
 import subprocess
-import sys
 import tarfile
 from collections.abc import Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -22,9 +20,6 @@ __all__ = ["RELEASES", "newest", "qd_script", "source_of"]
 
 #: Version -> commit.
 RELEASES: Final[Mapping[str, str]] = {one.number: one.commit for one in releases.RELEASES}
-#: The names that two releases had before they got numbers. Users' experiments may contain them.
-_OLD_NAMES: Final = {"c4fe91b": "0.2.0", "bc7f175": "0.3.0"}
-_LAST_WITH_JSONPATCH: Final = "0.4.0"
 _REPOSITORY: Final = Path(__file__).resolve().parents[1]
 
 
@@ -38,13 +33,10 @@ def source_of(version: str, into: Path, *, repository: Path = _REPOSITORY) -> Pa
     there is kept.
 
     Raises:
-        ConfigError: the release does not exist or lacks a library, git is not installed, or the clone lacks the commit.
+        ConfigError: the release does not exist, git is not installed, or the clone lacks the commit.
     """
-    version = _OLD_NAMES.get(version, version)
     if version not in RELEASES:
         raise ConfigError(f"no release {version!r}; there are: {', '.join(RELEASES)}")
-    if list(RELEASES).index(version) <= list(RELEASES).index(_LAST_WITH_JSONPATCH) and not find_spec("jsonpatch"):
-        raise ConfigError(f"release {version} needs a library; run: {sys.executable} -m pip install jsonpatch")
     if (into / "controlplane").is_dir():
         return into
     commit = _commit_of(version, repository)

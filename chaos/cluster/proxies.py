@@ -40,7 +40,7 @@ def why_no_orders(local: LocalCluster) -> str | None:
                 sock.setblocking(False)
                 sock.connect(path)
         except OSError:
-            return f"{name} runs an older release, or not the userspace proxy; run `qd local down && qd local up`"
+            return f"{name} does not run the userspace proxy; run `qd local down && qd local up`"
     return None
 
 

@@ -180,7 +180,7 @@ class DiskDelay(DiskFault):
         return {"means": "failpoint"}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        """Report whether all victims have logged that they armed the failpoint. Earlier releases refuse it."""
+        """Report whether all victims have logged that they armed the failpoint."""
         logged = f"spec={injection.args['spec']}"
         logs = (cluster.local.processes.log_tail(name, _LOG_LINES, _LOG_BYTES) for name in injection.victims)
         return {"bit": all(logged in log for log in logs)}
@@ -386,7 +386,7 @@ FAULTS: Final[tuple[Fault, ...]] = (DiskFull(), DiskError(), DiskDelay(), LoseUn
 def armed(cluster: TestCluster, name: str, heard: bool) -> None:
     """Check that the process received the failpoints. Raises FaultError if it did not."""
     if not heard:
-        raise FaultError(f"{name} is not running, or was started without a failpoints file (an older version?)")
+        raise FaultError(f"{name} is not running, or was started without a failpoints file")
 
 
 async def until_dead(cluster: TestCluster, name: str, otherwise: str, within_s: float = _DIES_S) -> None:

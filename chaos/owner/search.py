@@ -23,7 +23,6 @@ from chaos.owner.restores import RestorePlayer
 from chaos.owner.rules import OwnerRecord, operations_finding, owner_findings
 from chaos.owner.site import Site
 from chaos.owner.steps import CLAIMS, MACHINES, RESTORES, draw_breakages, draw_history, draw_restores
-from chaos.releases import RELEASES
 from chaos.run.display import timed_printer
 from chaos.run.machines import empty_machines
 from chaos.run.search import DrawnTrial, FaultSearch, JudgedRun, JudgedTrial
@@ -34,15 +33,13 @@ from controlplane.qd.terminal.common import err
 __all__ = ["OwnerSearch", "RepairSearch", "RestoreSearch"]
 
 _LOG_LINES, _LOG_BYTES = 20_000, 4_000_000
-#: These releases lack commands with which the judge of restores reads the installation.
-_OLD_RELEASES = list(RELEASES)[: list(RELEASES).index("0.8.0")]
 
 
 class OwnerSearch(FaultSearch):
     """A search whose trials are an owner's histories. The report of a run is the transcript of its commands."""
 
     def draw(self, seed: int) -> Sequence[DrawnStep]:
-        return [step for step in draw_history(seed) if step.action != RESTORES or self.release not in _OLD_RELEASES]
+        return draw_history(seed)
 
     def replay_command(self, steps: Sequence[DrawnStep], seed: int, run_seed: int) -> str:
         """Return the command that plays the whole seed."""

@@ -85,8 +85,6 @@ async def start_machines(cluster: MachineCluster, say: Callable[[str], None], *o
     await run_in_thread(machines.found, first, *options)
     joining = asyncio.create_task(join_all())
     try:
-        if cluster.installed:  # an earlier release is set up in the order of its manual
-            await joining
         say(f"{first}: qd address api {cluster.address}")
         await run_in_thread(machines.qd, first, "address", "api", cluster.address)
         await joining

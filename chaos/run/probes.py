@@ -450,10 +450,9 @@ PROBES: Final[Mapping[str, Probe]] = {
         {"not_before_s": "seconds for which the node must stay Ready", **_WITHIN},
     ),
     "kubelet_pod_moved": Probe("wait until the pod of kubelet-add has moved", _kubelet_pod_moved, _WITHIN),
-    **dict.fromkeys(
-        ("bound_by_next_manager", "bound_by_next_leader"),  # experiments of earlier releases use the second name
-        Probe("whether the next manager bound pods that had no node at the kill; proves binds-in-flight",
-              _bound_by_next_manager, {}),
+    "bound_by_next_manager": Probe(
+        "whether the next manager bound pods that had no node at the kill; proves binds-in-flight",
+        _bound_by_next_manager, {},
     ),
     "controllers_work": Probe(
         "wait until all pods of the scaled workload have a node; measures controllers_s", controllers_work,

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
-from typing import Any
 from xml.etree import ElementTree as ET
 
 import pytest
 from click.testing import CliRunner
 
-import chaos.cli
 from chaos.judge.findings import Verdict
 from chaos.run.runner import RunResult
 from controlplane.qd.cli.main import cli
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.procedures.bring_up import bring_up
 from tests.broken import BUILDS, play, start
 from tests.e2e.support import SLACK, WEB
@@ -48,25 +46,14 @@ async def test_a_leader_that_takes_silence_for_death_runs_two_pods_of_one_ordina
 
 
 @pytest.mark.long
-def test_reads_that_ask_nobody_go_back_in_time_when_a_leader_is_isolated_and_fail_the_set(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reads_that_ask_nobody_go_back_in_time_when_a_leader_is_isolated_and_fail_the_set(tmp_path: Path) -> None:
     # The cluster has relays, so that its links can be cut without root.
     build, root = BUILDS["stale-reads"], tmp_path / ".quarterdeck"
     cluster = start(build, root, port_base=13_250, hosts="links")
-
-    async def broken_still(folder: Path, **wanted: Any) -> LocalCluster:
-        found = await bring_up(folder, **wanted)
-        found.sources = cluster.sources
-        return found
-
-    monkeypatch.setattr(chaos.cli, "bring_up", broken_still)
     names = ["container-kill", build.plays]
     try:
-        done = CliRunner().invoke(
-            cli, ["--folder", str(root), "chaos", "all", "--hosts=links", "--port-base=13250", "--seed=1",
-                  f"--apply={WEB}", *SLACK, *(f"--only={name}" for name in names)],
-        )  # fmt: skip
+        asyncio.run(bring_up(root, replicas=3, nodes=3, port_base=13_250, hosts="links", manifest=WEB))
+        done = CliRunner().invoke(cli, ["--folder", str(root), "chaos", "run", "--verbose", *names, "--seed=1", *SLACK])
     finally:
         cluster.down()
     # One failed experiment makes the whole set fail, and every report shows that.

@@ -163,7 +163,7 @@ def test_a_dry_run_names_victims_and_what_undoes_them_and_does_nothing(qd: Qd) -
     while True:
         before = qd.status()
         said, again = (
-            qd.ok("chaos", "dry-run", "leader-kill", "majority-loss", "--seed", "3").stdout for _ in range(2)
+            qd.ok("chaos", "run", "--dry-run", "leader-kill", "majority-loss", "--seed", "3").stdout for _ in range(2)
         )
         after = qd.status()
         assert [replica["pid"] for replica in after["replicas"]] == [replica["pid"] for replica in before["replicas"]]
@@ -211,7 +211,7 @@ def test_a_dry_run_refuses_a_container_that_is_not_there(qd: Qd, tmp_path: Path)
     raw["method"][0]["provider"]["arguments"]["target"] = f"container/{pod}/wbe"
     file = tmp_path / "mine.yaml"
     file.write_text(yaml.safe_dump(raw))
-    said = qd.ok("chaos", "dry-run", str(file)).stdout
+    said = qd.ok("chaos", "run", "--dry-run", str(file)).stdout
     assert f"not possible now: target 'container/{pod}/wbe': {pod} has no container 'wbe'; it has: web" in said
 
 

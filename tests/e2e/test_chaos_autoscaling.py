@@ -57,7 +57,7 @@ def test_pods_and_nodes_follow_the_load_and_the_history_gives_the_same_report(qd
     assert figures["requests_failed"] == 0
     assert json.loads(qd.ok("chaos", "report", "-o", "json").stdout) == report
     (history,) = (qd.root / "chaos").glob("*/history.jsonl")
-    assert json.loads(qd.ok("chaos", "verify", str(history), "-o", "json").stdout) == report
+    assert json.loads(qd.ok("verify", str(history), "-o", "json").stdout) == report
 
 
 def test_the_experiment_fails_without_the_autoscaler(qd: Qd) -> None:

@@ -47,7 +47,7 @@ def history_of(qd: Qd) -> Path:
 @pytest.mark.parametrize("name", ON_MACHINES)
 def test_the_experiment_passes_with_its_exact_limits(qd: Qd, name: str) -> None:
     qd.ok("chaos", "run", name, timeout_s=600)
-    qd.ok("chaos", "verify", str(history_of(qd)))
+    qd.ok("verify", str(history_of(qd)))
 
 
 @pytest.mark.long
@@ -56,7 +56,7 @@ def test_a_release_without_a_movable_address_fails_even_with_the_slack_for_a_bus
     assert done.returncode == 1, done.stderr
     gap, _, _, sending, waiting = plug_verdicts(done)
     assert [gap, sending, waiting] == ["FAIL"] * 3
-    assert qd.run("chaos", "verify", str(history_of(qd))).returncode == 1
+    assert qd.run("verify", str(history_of(qd))).returncode == 1
 
 
 @pytest.mark.long

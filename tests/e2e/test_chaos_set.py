@@ -21,10 +21,8 @@ HEADINGS = [
 
 
 def test_a_set_that_holds_ends_0_with_a_table_and_reports_of_each(qd: Qd) -> None:
-    done = qd.run(
-        "chaos", "all", *SLACK, "--seed", "5", "--port-base", str(PORT_BASE), "--apply", str(WEB),
-        *(word for name in NAMES for word in ("--only", name)), timeout_s=300.0,
-    )  # fmt: skip
+    qd.ok("local", "up", "--port-base", str(PORT_BASE), "--apply", str(WEB))
+    done = qd.run("chaos", "run", "--verbose", *NAMES, *SLACK, "--seed", "5", timeout_s=300.0)
     said = f"{done.stdout}\n{done.stderr}"
     assert done.returncode == 0, said
     assert [f"{name}: PASS" in done.stdout for name in NAMES] == [True] * 3, said

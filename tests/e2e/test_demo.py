@@ -83,7 +83,7 @@ def test_the_cluster_is_left_as_it_was(demo: Demo) -> None:
 
 def test_the_history_is_judged_the_same_from_its_file(demo: Demo) -> None:
     qd, _ = demo
-    again = qd.ok("chaos", "verify", str(history(qd)), "-o", "json")
+    again = qd.ok("verify", str(history(qd)), "-o", "json")
     assert again.stdout == history(qd).with_name("report.json").read_text()
 
 
@@ -96,7 +96,7 @@ def test_one_acknowledged_write_taken_out_of_the_read_back_is_noticed(demo: Demo
     lines[number] = json.dumps(final)
     damaged = tmp_path / "damaged.jsonl"
     damaged.write_text("\n".join(lines) + "\n")
-    judged = qd.run("chaos", "verify", str(damaged))
+    judged = qd.run("verify", str(damaged))
     assert judged.returncode == 1
     assert "FAIL         no acknowledged write lost" in judged.stdout
     assert gone[0] in judged.stdout

@@ -91,9 +91,9 @@ def test_a_load_must_fit_the_kind_of_cluster(settings: dict[str, Any], message: 
     [
         (["run", "plug-holder"], "need root; run the command with sudo"),
         (["run", "--machines"], "need root; run the command with sudo"),
-        (["run", "leader-kill", "--release", "0.5.0"], "--release is only for experiments that create"),
+        (["run", "leader-kill", "--release", "0.9.0"], "--release is only for experiments that create"),
         (["run", "plug-holder", "--agents", "127.0.0.1:1"], "cannot run with --agents"),
-        (["dry-run", "plug-holder"], "qd chaos describe plug-holder"),
+        (["run", "--dry-run", "plug-holder"], "qd chaos describe plug-holder"),
     ],
 )
 def test_a_run_that_is_impossible_says_why_and_creates_nothing(

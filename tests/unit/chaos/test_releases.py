@@ -28,11 +28,6 @@ def test_every_release_is_a_commit_of_this_repository(tmp_path: Path) -> None:
         assert (tree / "controlplane" / "__main__.py").is_file()
 
 
-def test_the_old_name_of_a_release_still_selects_it(tmp_path: Path) -> None:
-    origin = repository(tmp_path / "origin", tag="v0.3.0")
-    assert (releases.source_of("bc7f175", tmp_path / "tree", repository=origin) / "controlplane").is_dir()
-
-
 def test_the_manual_lists_every_release_with_its_commit() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/releases.md").read_text()
     assert [name for name, commit in releases.RELEASES.items() if f"| {name} | {commit[:7]}" not in page] == []

@@ -25,7 +25,7 @@ def test_an_agent_that_takes_no_orders_is_named_with_the_remedy(
         sock.bind(path)
         sock.listen()
         assert why_no_orders(local) is None
-    assert "node-1 runs an older release" in str(why_no_orders(local))
+    assert "node-1 does not run the userspace proxy" in str(why_no_orders(local))
 
 
 @pytest.mark.parametrize(("ip", "helper_pid"), [("127.128.0.2", 0), ("240.0.0.2", 7)])

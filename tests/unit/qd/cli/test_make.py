@@ -14,15 +14,16 @@ from tests.unit.local.support import script
 
 ROOT = Path(__file__).parents[4]
 NAMES = ("REPLICAS", "NODES", "PORT_BASE", "STORE", "TLS", "HOSTS")
+EXAMPLE = ["--apply", "examples/web.yaml"]
 
 
 def would_run(*words: str, env: dict[str, str] | None = None) -> list[str]:
-    """The arguments of the last ``qd`` command that ``make WORDS`` would run."""
+    """The arguments of the first ``qd`` command that ``make WORDS`` would run."""
     around = {name: value for name, value in os.environ.items() if name not in {*NAMES, "MAKEFLAGS", "MAKELEVEL"}}
     done = subprocess.run(
         ["make", "--dry-run", *words], cwd=ROOT, env=around | (env or {}), capture_output=True, text=True, check=True
     )
-    (line,) = (line for line in done.stdout.splitlines() if "bin/qd " in line)
+    line = next(line for line in done.stdout.splitlines() if "bin/qd " in line)
     return line.partition("bin/qd ")[2].split()
 
 
@@ -44,7 +45,9 @@ def test_make_cluster_passes_on_the_given_variables(
     assert would_run("cluster", *words, env=env) == ["local", "up", *said], "the user may have changed the example"
 
 
-@pytest.mark.parametrize(("target", "command"), [("chaos", ["all"]), ("soak", ["soak"])])
+@pytest.mark.parametrize(
+    ("target", "command", "rest"), [("chaos", ["local", "up"], EXAMPLE), ("soak", ["chaos", "soak"], ["--hours", "1"])]
+)
 @pytest.mark.parametrize(
     ("uid", "env", "hosts"),
     [
@@ -56,15 +59,14 @@ def test_make_cluster_passes_on_the_given_variables(
     ],
 )
 def test_a_new_cluster_for_chaos_has_links_that_can_be_cut(
-    target: str, command: list[str], uid: int, env: dict[str, str], hosts: list[str], tmp_path: Path
+    target: str, command: list[str], rest: list[str], uid: int, env: dict[str, str], hosts: list[str], tmp_path: Path
 ) -> None:
     """Regression: every network experiment ended INCONCLUSIVE, and ``make chaos`` failed."""
     script(tmp_path / "id", f"echo {uid}")
     for program in ("ip", "nft"):
         script(tmp_path / program, "exit 1")
     env = env | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "QD_FOLDER": str(tmp_path)}
-    hours = ["--hours", "1"] if target == "soak" else []
-    assert would_run(target, env=env) == ["chaos", *command, *hosts, *hours]
+    assert would_run(target, env=env) == [*command, *hosts, *rest]
 
 
 @pytest.mark.parametrize(
@@ -80,4 +82,4 @@ def test_chaos_asks_for_relays_in_the_cluster_that_is_there(
     shape: dict[str, Any], hosts: list[str], tmp_path: Path
 ) -> None:
     plan(replicas=3, port_base=7400, **shape).save(tmp_path / "cluster.json")
-    assert would_run("chaos", env={"QD_FOLDER": str(tmp_path)}) == ["chaos", "all", *hosts]
+    assert would_run("chaos", env={"QD_FOLDER": str(tmp_path)}) == ["local", "up", *hosts, *EXAMPLE]
