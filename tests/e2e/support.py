@@ -34,6 +34,7 @@ class Qd:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.program = [str(QD)]
         self.root = folder / ".quarterdeck"
         self.environment = {**os.environ, "QD_FOLDER": str(self.root), "COLUMNS": "200"}
         self.environment.pop("QD_ENDPOINTS", None)
@@ -41,7 +42,7 @@ class Qd:
     def run(self, *argv: str, timeout_s: float = 200.0) -> subprocess.CompletedProcess[str]:
         """Run a command to its end."""
         return subprocess.run(
-            [str(QD), *argv],
+            [*self.program, *argv],
             cwd=self.folder,
             env=self.environment,
             capture_output=True,
@@ -62,7 +63,7 @@ class Qd:
         log = self.folder / "interrupted.log"
         with log.open("wb") as output:
             child = subprocess.Popen(
-                [str(QD), *argv], cwd=self.folder, env=self.environment, stdout=output, stderr=output
+                [*self.program, *argv], cwd=self.folder, env=self.environment, stdout=output, stderr=output
             )
         try:
             wait_until(lambda: when(log.read_text()) or child.poll() is not None, timeout_s)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 
 import pytest
 
-from chaos import releases
-from controlplane.base.releases import PREVIOUS
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
+from tests.e2e.upgrades import qd_of_last_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 
@@ -33,20 +31,14 @@ GRANT_POD = "kubectl label namespace default pod-security.kubernetes.io/enforce=
 def qd(tmp_path):
     """A stopped cluster of the last release, with a user without a role, a pod that sees the host, and a snapshot."""
     made = Qd(tmp_path)
-    environment = {**made.environment, "PYTHONPATH": str(releases.source_of(PREVIOUS.number, tmp_path / "old"))}
-
-    def old(*words):
-        command = [sys.executable, "-c", "from controlplane.qd.cli.main import main; main()", *words]
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-
+    old = qd_of_last_release(tmp_path)
     (tmp_path / "sleeper.yaml").write_text(SLEEPER)
     try:
-        old("local", "up", *SHAPE, "--apply", "sleeper.yaml")
-        old("certs", "issue", "user", "bob", "--kubeconfig", "bob.yaml")
+        old.ok("local", "up", *SHAPE, "--apply", "sleeper.yaml")
+        old.ok("certs", "issue", "user", "bob", "--kubeconfig", "bob.yaml")
         assert bob_is_administrator(made)
-        old("snapshot", "save", "old.qdsnap")
-        old("local", "down")
+        old.ok("snapshot", "save", "old.qdsnap")
+        old.ok("local", "down")
         yield made
     finally:
         made.clean_up()

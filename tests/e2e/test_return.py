@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos import releases
 from controlplane.base.releases import PREVIOUS
 from controlplane.qd.machine.settings import MachineSettings
 from tests.e2e.support import WEB, Qd
+from tests.e2e.upgrades import qd_of_last_release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -21,23 +21,23 @@ def uids(qd: Qd, kind: str) -> list[str]:
 
 @pytest.mark.parametrize("store", ["embedded", pytest.param("etcd", marks=pytest.mark.needs("etcd", "etcd-server"))])
 def test_a_local_cluster_returns_to_the_last_release_and_is_upgraded_again(tmp_path: Path, store: str) -> None:
-    qd, previous = Qd(tmp_path), releases.source_of(PREVIOUS.number, tmp_path / "release")
+    qd = Qd(tmp_path)
+    old = qd_of_last_release(tmp_path)
     try:
         qd.ok("local", "up", "--port-base", "23600", "--nodes", "1", "--store", store, "--apply", str(WEB))
         before = {kind: uids(qd, kind) for kind in ("deployments", "services", "nodes")}
-        for source in (str(previous), ""):
-            qd.ok("local", "down")
-            qd.environment["PYTHONPATH"] = source
-            qd.ok("local", "up", "--apply", str(WEB))
-            assert {one["version"].endswith(PREVIOUS.code_id) for one in qd.status()["replicas"]} == {bool(source)}
-            assert {kind: uids(qd, kind) for kind in before} == before
+        for running, following in ((qd, old), (old, qd)):
+            running.ok("local", "down")
+            following.ok("local", "up", "--apply", str(WEB))
+            versions = [one["version"] for one in following.status()["replicas"]]
+            assert {one.endswith(PREVIOUS.code_id) for one in versions} == {following is old}
+            assert {kind: uids(following, kind) for kind in before} == before
     finally:
         qd.clean_up()
 
 
 def test_the_last_release_says_why_it_refuses_a_machine_that_stops_its_pods(tmp_path: Path) -> None:
-    qd = Qd(tmp_path)
-    qd.environment["PYTHONPATH"] = str(releases.source_of(PREVIOUS.number, tmp_path / "release"))
+    qd = qd_of_last_release(tmp_path)
     MachineSettings("m1", "127.0.0.1", leave_pods=False).save(qd.root)
     done = qd.run("upgrade", "--dry-run")
     assert (done.returncode, "has format version 2" in done.stderr) == (2, True), done.stderr

@@ -1,21 +1,34 @@
-"""The load and the observations that tests of upgrades share."""
+"""The last release's command, the load and the observations that tests of upgrades share."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
+from chaos import releases
+from controlplane.base.releases import PREVIOUS
 from controlplane.client import EtcdClient
 from controlplane.qd.machine.settings import pki_of
 from controlplane.transport.tls import Reloader
 from tests.e2e.machines import Machines
+from tests.e2e.support import Qd
 from tools.harness.writer import TimedWriter
 
 #: The limit for the acknowledgement of each write. It is generous, because the machine may be busy.
 _WRITE_MS_MAX = 60_000
+
+
+def qd_of_last_release(folder: Path) -> Qd:
+    """Unpack the last release in the folder, and return its ``qd`` for the cluster there."""
+    qd = Qd(folder)
+    qd.program = [sys.executable, "-c", "from controlplane.cli.main import main; main()"]
+    qd.environment["PYTHONPATH"] = str(releases.source_of(PREVIOUS.number, folder / "release"))
+    return qd
 
 
 @contextmanager

@@ -45,15 +45,16 @@ _LEFT_OUT = ("lock", "LOCK", "*.log", "*.sock", ".volumes", ".etc", "main")
 _RESTORE_ID = b"golden restore 1"
 
 #: A script that runs with the release's own source tree first in the path. It writes the plan of a local cluster, a
-#: process record, the history of a chaos run, and a machine's settings if the release has them.
+#: process record, the history of a chaos run, and a machine's settings. It uses the present names of the
+#: modules, because it runs right after a release.
 _SCRIPT = """
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 from chaos.history import Event, Header, ListedKey, Listing, Op, Recorder
 from controlplane.base.clock import SystemClock
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
+from controlplane.qd.machine.settings import MachineSettings
 
 root = Path(sys.argv[1])
 cluster = LocalCluster.create(root, plan(replicas=1, nodes=1, port_base=int(sys.argv[2])))
@@ -66,9 +67,7 @@ with Recorder(root / "history.jsonl", header, SystemClock()) as r:
     r.event(Event(1, "p/a", "v", 2, 1, 3))
     r.mark("leader-kill", 1, "begin")
     r.listing(Listing("final", 0, 2, 9, [ListedKey("p/a", "v", 2, 2, 1)]))
-if find_spec("controlplane.qd.machine") is not None:
-    from controlplane.qd.machine.settings import MachineSettings
-    MachineSettings("m1", "192.0.2.1", cluster_token="golden", replica_args=("--snapshot-entries", "100")).save(root)
+MachineSettings("m1", "192.0.2.1", cluster_token="golden", replica_args=("--snapshot-entries", "100")).save(root)
 """
 
 _POD = """
@@ -222,8 +221,6 @@ def _keep(root: Path, into: Path, folder: str) -> None:
     ]  # fmt: skip
     for name in kept:
         source, target = root / name, into / name
-        if name == "machine.json" and not source.exists():
-            continue
         target.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
             shutil.copytree(source, target, ignore=shutil.ignore_patterns(*_LEFT_OUT))

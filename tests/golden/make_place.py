@@ -51,7 +51,7 @@ async def make_place(source: Path, into: Path, port_base: int) -> None:
             shutil.copy(folder / "m1/pki/ca.crt", into / "place-ca.crt")
         finally:
             await site.destroy()
-        for module in ("cli/backup/__pycache__/enable", "recovery/__pycache__/place_archive"):
+        for module in ("qd/cli/backup/__pycache__/enable", "recovery/__pycache__/place_archive"):
             assert list((source / "controlplane").glob(f"{module}.*")), "the release's code did not run"
         shutil.copytree(folder / "place", into / "place", ignore=shutil.ignore_patterns("locks", ".tmp-*"))
         secret = next(line for line in output.splitlines() if line.startswith("AGE-SECRET-KEY-"))
