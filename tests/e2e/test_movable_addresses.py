@@ -214,7 +214,6 @@ def test_the_address_stays_up_through_upgrades_and_a_killed_command(machines: Ma
     with no_request_fails(*own, (address, 8000), (address, 9000), (address, 80)):
         upgrade("third")
     assert machines.hosts.holders(address) == holders
-    assert "quarterdeck_api" not in "".join(machines.run(name, "nft", "list", "tables") for name in REPLICAS)
 
     machines.kill_command(holders[0])
     wait_until(lambda: machines.hosts.holders(address) not in ([], holders), PATIENCE_S)

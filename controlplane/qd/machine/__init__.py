@@ -13,7 +13,7 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
   server's side: ``issuer``, ``requests``.
 - Changing settings: ``flags``, ``trial``.
 - systemd: ``unit``, ``leftovers``.
-- Maintenance runs under ``maintenance_lock`` (``upgrade_lock`` is its predecessor), with the clients in ``admin``:
+- Maintenance runs under ``maintenance_lock``, with the clients in ``admin``:
   ``upgrade`` and ``upgrade_steps``, ``rotation_steps``, ``move_steps``, ``restore_steps``, ``removal``,
   ``reconfigure``. They check ``status``, ``programs`` and ``volumes``.
 - Leaving and returning: ``uninstall``, ``cleanup``, ``removed``, ``rejoin``, ``lost_machines``, ``hardware``.

@@ -79,7 +79,7 @@ class AddressWatch:
         if is_movable(address) and not await self._accepts(address):
             what = f"the API address {address} does not answer {self._name}, so kubectl and kubelets cannot use it"
             findings.append(ClusterFinding("api_address_missing", what, _REMEDY))
-        # The connection has judged the address of the API, which a machine of an earlier release may hold.
+        # The connection has already judged the address of the API.
         if others := [ip for ip in self._unheld() if ip != address.rpartition(":")[0]]:
             what = f"no machine holds {', '.join(others)}, so the applications at that address cannot be reached"
             findings.append(ClusterFinding("address_missing", what, _REMEDY))

@@ -23,7 +23,6 @@ from controlplane.client.members_client import MembersClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.kube import api_service
 from controlplane.kube.movable_addresses import MovableAddresses
-from controlplane.kube.objects import is_before_0_7
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -47,7 +46,6 @@ __all__ = [
     "JoinableCluster",
     "JoinedReplica",
     "has_majority_without",
-    "old_replicas",
     "replica_statuses",
 ]
 
@@ -323,11 +321,6 @@ def has_majority_without(name: str, statuses: Mapping[JoinedReplica, StatusRespo
     voters = [one for one in statuses if one.votes]
     left = [one for one in voters if one.name != name and (status := statuses[one]) is not None and status.ready]
     return 2 * len(left) > len(voters)
-
-
-def old_replicas(statuses: Mapping[JoinedReplica, StatusResponse | None]) -> list[str]:
-    """Return the replicas that issue no generations, and ignore the limits of ``--role``."""
-    return [one.name for one, status in statuses.items() if status is not None and is_before_0_7(status.version)]
 
 
 def _address(urls: Sequence[str]) -> str:

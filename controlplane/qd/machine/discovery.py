@@ -117,8 +117,8 @@ async def find_restored(machine: MachineSettings, folder: Path) -> str | None:
 
 
 async def locate(entrance: str, folder: Path, *, check_address: bool = False) -> tuple[MachineSettings, str]:
-    """Return the replica at the address of a join server, and its ``cluster_digest``, which older releases leave empty.
-    With ``check_address``, a host that forwards connections to a replica is refused.
+    """Return the replica at the address of a join server, and its ``cluster_digest``. With ``check_address``, a host
+    that forwards connections to a replica is refused.
 
     Raises:
         JoinError, ConfigError: no replica with a certificate of this machine's authority answers there.

@@ -190,8 +190,8 @@ def _request(token: JoinToken, machine: MachineSettings, folder: Path, intent: J
     return {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
         "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
-        "knows_etcd": True, "knows_revocations": True, "intent": intent, "build": version(),
-        "secret": secret.read_text() if exists(secret) else "",
+        "intent": intent, "build": version(), "secret": secret.read_text() if exists(secret) else "",
+        "knows_etcd": True, "knows_revocations": True,  # a join server of 0.9.0 asks for these
     }  # fmt: skip
 
 
@@ -236,12 +236,11 @@ async def join(
     async with _answering(machine, word.encode()):
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
         answer = await ask(request)
-        if "settings" in answer:  # an older release admits the machine at once
-            _check_settings(machine, answer, host or HostFacts.inspect())
-            if machine.replica and not request["secret"]:
-                request["secret"] = rand.token(16).hex()
-                write_private(folder / _SECRET_FILE, request["secret"].encode())
-            answer = await ask({**request, "follows": answer["settings"]})
+        _check_settings(machine, answer, host or HostFacts.inspect())
+        if machine.replica and not request["secret"]:
+            request["secret"] = rand.token(16).hex()
+            write_private(folder / _SECRET_FILE, request["secret"].encode())
+        answer = await ask({**request, "follows": answer["settings"]})
     if answer.get("replaces") and not intent.has_data:
         log.warning("event=former_machine_removed name=%s reason=this machine has its name and address", machine.name)
     before_saving()
@@ -284,7 +283,7 @@ def save_trusted(answer: Mapping[str, Any], folder: Path) -> None:
 
 
 def _with_settings(machine: MachineSettings, settings: Mapping[str, Any]) -> MachineSettings:
-    shared = ClusterSettings.decode(settings.get("cluster", {}))
+    shared = ClusterSettings.decode(settings["cluster"])
     return replace(
         machine, cluster_cidr=settings["cluster_cidr"], service_cidr=settings["service_cidr"], cluster=shared
     )

@@ -96,7 +96,7 @@ async def renew_expired(folder: Path, machine: MachineSettings) -> None:
 
 
 async def if_answered[T](question: Awaitable[T]) -> T | None:
-    """Return the answer of another machine, or None if it is off, slow, or of an earlier release."""
+    """Return the answer of another machine, or None if it is off or slow, or refuses."""
     try:
         async with asyncio.timeout(_ANSWER_S):
             return await question
@@ -115,7 +115,7 @@ async def refuse_duplicate(folder: Path, saved: MachineSettings) -> None:
 
 
 def may_be_copy(folder: Path, saved: MachineSettings) -> bool:
-    """Whether the machine last ran on another computer. An earlier release recorded only its address."""
+    """Whether the machine last ran on another computer. The folder of an earlier release has only its address."""
     is_same = is_same_computer(folder)
     return not (_is_own_address(saved.address) if is_same is None else is_same)
 

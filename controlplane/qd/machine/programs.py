@@ -37,9 +37,8 @@ def command_of(folder: Path) -> int:
     pid = processes_of(folder).pid(COMMAND)
     if pid is None:
         raise ConfigError(
-            "the process that runs this machine is missing, or too old for `qd upgrade`. Start `qd server`: it "
-            "uses the new release immediately and takes over the running pods. If it says that the machine runs "
-            "already, first end the old command with kill -9; the pods continue to run"
+            "the process that runs this machine is missing. Start `qd server`: it uses the new release immediately "
+            "and takes over the running pods"
         )
     if not catches(pid, MAKE_ROOM):
         raise ConfigError("`qd server` is still starting on this machine: try again when it says that the machine runs")

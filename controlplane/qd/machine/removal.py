@@ -22,7 +22,6 @@ from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.pb.etcd.rpc_pb2 import Member
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.qd.machine.admin import ClusterAdmin
-from controlplane.qd.machine.cluster import old_replicas, replica_statuses
 from controlplane.qd.machine.maintenance_lock import MaintenanceError, MaintenanceLock, read_maintenance
 from controlplane.qd.machine.names import reserved_names
 from controlplane.qd.machine.own_certificates import may_be_copy
@@ -50,12 +49,10 @@ def _subject(names: Sequence[str]) -> str:
 
 
 async def revoke_machines(admin: ClusterAdmin, machines: Collection[str]) -> None:
-    """Revoke machines that have left. Only warn if the release or the user's rights do not allow that."""
+    """Revoke machines that have left. Only warn if the user's rights do not allow that."""
     assert admin.tls is not None
     names, listed = [name for machine in machines for name in names_of_machine(machine)], ", ".join(machines)
     try:
-        if old := old_replicas(await replica_statuses(admin.endpoints, admin.tls)):
-            raise ConfigError(f"first upgrade {', '.join(old)}")
         await revoke_names(admin.store, admin.tls, names, admin.clock.wall_ms())
     except UnavailableError:
         admin.say(f"the certificates of {listed} may still be valid; `qd status` shows how to finish the removal")

@@ -9,7 +9,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.api.access.token_keys import end_revoked_keys
 from controlplane.base.clock import Clock
 from controlplane.base.files.atomic_files import write_private
 from controlplane.base.files.presence import exists
@@ -18,9 +17,8 @@ from controlplane.base.security.pki import CA_DAYS, Authority
 from controlplane.base.security.revocations import JOIN_TOKENS, SIGNING_KEYS, Revocations
 from controlplane.client.backup_objects import list_objects
 from controlplane.diagnosis.maintenance import MaintenanceKind
-from controlplane.kube.objects import AGENT_HTTP_PORT, is_before_0_7, node_is_silent, node_is_simulated
+from controlplane.kube.objects import AGENT_HTTP_PORT, node_is_silent, node_is_simulated
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.qd.machine import tokens
 from controlplane.qd.machine.admin import ClusterAdmin
 from controlplane.qd.machine.cluster import JoinedReplica
 from controlplane.qd.machine.maintenance_lock import MaintenanceError, MaintenanceLock
@@ -168,8 +166,6 @@ class AuthorityRotation:
         if self._options.revoke_tokens:
             revoked |= Revocations({SIGNING_KEYS: max(revoked.generation_of(SIGNING_KEYS) + 1, self._clock.wall_ms())})
         await store_revocations(self._store, self._tls, revoked)
-        if self._options.revoke_tokens:  # replicas of release 0.7.0 do not do this themselves
-            tokens.done(await self._store.txn(end_revoked_keys(revoked.generation_of(SIGNING_KEYS))))
         await self._clock.sleep(SPREAD_S)
 
     def _plan(self, members: list[str], options: Mapping[str, str]) -> tuple[Rotation, str]:
@@ -234,7 +230,7 @@ class AuthorityRotation:
                 behind[member.name] = str(error)
         for name in machines:
             if rotation is not None and self._positions.get(name, ()) < rotation.position:
-                behind.setdefault(name, "it has not confirmed the step, so it is off, revoked or of an earlier release")
+                behind.setdefault(name, "it has not confirmed the step, so it is off or revoked")
         return {name: why for name, why in behind.items() if name not in self._left_out}
 
     async def _send(self, member: JoinedReplica, rotation: Rotation | None, key: str) -> None:
@@ -253,8 +249,6 @@ def _obstacle(node: Node, *, is_first: bool) -> str:
     """Return why a node cannot follow. Once the steps have begun, a node that confirms them need not be ready."""
     if AGENT_HTTP_PORT not in node.metadata.annotations:
         return "a kubelet must join again to get a new CA"
-    if is_before_0_7(node.status.nodeInfo.kubeletVersion):
-        return "it runs an earlier release"
     return "its agent does not answer" if is_first and node_is_silent(node) else ""
 
 

@@ -119,7 +119,7 @@ def enable_forwarding(folder: Path) -> None:
 
 def call_stand_in(folder: Path, machine: MachineSettings) -> None:
     """Let another process serve the Services of the running agent, if the machine has the userspace proxy. Call this
-    before the agent is replaced, because agents of earlier releases do not do it themselves. Blocks."""
+    before the agent is replaced, because an agent that hangs cannot do it itself. Blocks."""
     mode = flag_value(machine.node_args, "--proxy-mode") or machine.cluster.proxy_mode
     if machine.kubelet or mode != USERSPACE or "--no-proxy" in machine.node_args:
         return

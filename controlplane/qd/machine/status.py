@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -220,12 +219,6 @@ async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[Clust
             what = f"maintenance and join tokens were not checked: {error.message}"
             return [ClusterFinding("maintenance_unknown", what, "Try again, as an administrator")]
     found = list(state.findings(has_holder_ended=state.holder is not None and has_ended(state.holder.process)))
-    if not found and tls is not None and os.access(tls.files.ca.with_name("rotation.json"), os.R_OK):
-        from controlplane.qd.machine.rotation import is_rotating  # a slow import
-
-        if is_rotating(tls.files.ca.parent.parent):  # an earlier release has begun it, and left no record
-            what = "the rotation is unfinished, so the old CA is still valid, and no machine can join"
-            return [ClusterFinding("maintenance_unfinished", what, "Run `qd certs rotate`"), *expiring]
     return found + expiring
 
 

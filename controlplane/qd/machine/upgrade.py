@@ -135,11 +135,7 @@ def too_old(parts: Sequence[MachineState]) -> list[str]:
 
 
 def _release(build: str) -> tuple[int, ...]:
-    """Convert ``0.10.1+3f2a…`` to (0, 10, 1), for comparisons. Builds on the way to a release count as that release.
-
-    The builds with the version 0.1.0 make the same comparison, although they can read the files of 0.5. So replicas
-    report their version with a leading ``v``, which those builds do not compare, and a downgrade to them is possible.
-    """
+    """Convert ``0.10.1+3f2a…`` to (0, 10, 1), for comparisons. Builds on the way to a release count as that release."""
     found = re.match(r"\d+(\.\d+)*", build)
     return tuple(map(int, found[0].split("."))) if found else ()
 

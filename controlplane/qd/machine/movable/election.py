@@ -24,7 +24,7 @@ __all__ = ["AddressAction", "AddressElection", "Fitness", "Message", "MessageKin
 
 
 class Fitness(enum.IntFlag):
-    """How well a machine serves an address. Release 0.6.0 compares the numbers; see :func:`_properties`."""
+    """How well a machine serves an address. The numbers are part of the frames."""
 
     LEAVING = 0
     REACHES_API = 1
@@ -55,7 +55,7 @@ class Message:
     Attributes:
         term: grows with each new holder.
         peer: the holder in a bid, and the successor in a release; otherwise empty.
-        hears: the sender is known to receive from other machines. None: it runs release 0.6.0.
+        hears: the sender is known to receive from other machines.
         unreached: the number of nodes that do not answer the sender. None: it does not probe them.
     """
 
@@ -64,7 +64,7 @@ class Message:
     fitness: int
     term: int
     peer: bytes = b""
-    hears: bool | None = None
+    hears: bool = False
     unreached: int | None = None
 
 
@@ -118,7 +118,6 @@ _SUSPECT_S: Final = 0.5
 #: first Ingress, in an outage of the switch or of another machine, and during an election of the replicas.
 _OUTBID_S: Final = 0.2
 _OUTBID_BY_PROPERTY_S: Final = {"CONNECTED": 0.4, "INGRESS": 0.6, "reach": 0.6, "REACHES_API": 3.0}
-_OUTBID_IN_0_6_S: Final = 3.0
 #: These properties return at even more different times, so a machine bids with one only after this long.
 _UNSTEADY: Final = ("CONNECTED", "INGRESS", "reach")
 _STEADY_S: Final = 3.0
@@ -140,9 +139,7 @@ _TERM_MAX: Final = 2**32 - 1
 
 def _properties(one: Message, other: Message) -> dict[str, int]:
     """Return the properties by which a machine is compared with another one, the most important first."""
-    bits = {str(bit.name): one.fitness & bit.value for bit in reversed(Fitness)}
-    if one.hears is None or other.hears is None:  # both machines must come to the same result
-        return bits
+    bits = {str(bit.name): one.fitness & bit.value for bit in Fitness}
     reach = 0 if one.unreached is None or other.unreached is None else -one.unreached
     known = {**bits, "hears": one.hears, "reach": reach}
     return {name: known[name] for name in _ORDER}
@@ -305,7 +302,7 @@ class AddressElection:
         if holder.sender != self._bidding[0]:
             return [bid]
         self._asked_s = now_s
-        outbid_s = _OUTBID_BY_PROPERTY_S.get(deciding, _OUTBID_S) if holder.hears is not None else _OUTBID_IN_0_6_S
+        outbid_s = _OUTBID_BY_PROPERTY_S.get(deciding, _OUTBID_S)
         patience_s = outbid_s + ADVERT_S + _PAUSE_S + _UNANSWERED_S
         return self._take(now_s) if now_s - self._bidding[1] >= patience_s else [bid]
 

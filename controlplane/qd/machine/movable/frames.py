@@ -12,7 +12,7 @@ import ctypes
 import socket
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, Self
 
 from controlplane.network.conntrack import Address
@@ -32,10 +32,8 @@ _EVERYBODY: Final = b"\xff" * 6
 #: The address, the magic bytes, the version and the kind.
 _HEADER: Final = struct.Struct("!4s2sBB")
 _MAGIC, _VERSION = b"qd", 1
-#: The fitness, the term, the peer, and the sender's name.
-_MESSAGE: Final = struct.Struct("!BI6s64s")
-#: Appended to a message since release 0.7.0: whether the sender hears others, and its unreached nodes or -1.
-_REACH: Final = struct.Struct("!?h")
+#: The fitness, the term, the peer, the sender's name, whether it hears others, and its unreached nodes or -1.
+_MESSAGE: Final = struct.Struct("!BI6s64s?h")
 _CLIENTS_KIND: Final = 4
 #: The number of this part of a list, that of all parts, and that of the clients in this part.
 _PART: Final = struct.Struct("!BBB")
@@ -106,8 +104,8 @@ class AddressLink:
         self._arp.close()
 
     def send(self, message: Message) -> None:
-        body = _MESSAGE.pack(message.fitness, message.term, message.peer, self._name)
-        body += _REACH.pack(message.hears, -1 if message.unreached is None else message.unreached)
+        unreached = -1 if message.unreached is None else message.unreached
+        body = _MESSAGE.pack(message.fitness, message.term, message.peer, self._name, message.hears, unreached)
         self._send_own(message.kind, body, message.peer if message.kind is MessageKind.BID else _EVERYBODY)
 
     def send_clients(self, clients: Sequence[Client]) -> None:
@@ -160,11 +158,9 @@ def _decode(data: bytes, sender: bytes) -> NamedMessage | ClientList | None:
         if magic != _MAGIC:
             return None
         if kind != _CLIENTS_KIND:
-            fitness, term, peer, name = _MESSAGE.unpack_from(data, _HEADER.size)
-            message = Message(MessageKind(kind), sender, fitness, term, peer if any(peer) else b"")
-            if appended := data[_HEADER.size + _MESSAGE.size :]:
-                hears, unreached = _REACH.unpack_from(appended)
-                message = replace(message, hears=hears, unreached=None if unreached < 0 else unreached)
+            fitness, term, peer, name, hears, count = _MESSAGE.unpack_from(data, _HEADER.size)
+            unreached = None if count < 0 else count
+            message = Message(MessageKind(kind), sender, fitness, term, peer if any(peer) else b"", hears, unreached)
             return NamedMessage(message, "".join(filter(str.isprintable, name.decode(errors="replace"))))
         part, parts, count = _PART.unpack_from(data, _HEADER.size)
         entries = _CLIENT.iter_unpack(data[_HEADER.size + _PART.size :][: count * _CLIENT.size])

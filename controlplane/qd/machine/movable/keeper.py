@@ -32,7 +32,7 @@ from controlplane.qd.machine.api_address import device_for
 from controlplane.qd.machine.movable.abandoned import AbandonedAddress
 from controlplane.qd.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
 from controlplane.qd.machine.movable.frames import ETHERTYPE, AddressLink, Client, ClientList
-from controlplane.qd.machine.movable.kernel import LIFETIME_S, KernelAddress, remove_earlier_table
+from controlplane.qd.machine.movable.kernel import LIFETIME_S, KernelAddress
 
 __all__ = ["AddressKeeper", "Standing"]
 
@@ -210,7 +210,7 @@ class AddressKeeper:
     def _stand(self, ip: str, fitness: Fitness) -> None:
         if os.geteuid() != 0:
             raise ConfigError(f"only root can add the address {ip}")
-        made = _Candidacy(ip, self._name, self._folder, fitness, self._clock, self._rand)
+        made = _Candidacy(ip, self._name, fitness, self._clock, self._rand)
         made.on_take = partial(self._note_move, ip)
         self._candidacies = {**self._candidacies, ip: made}
         self._retry_s.pop(ip, None)
@@ -255,9 +255,8 @@ class AddressKeeper:
 class _Candidacy:
     """Carries out the steps of one election. All methods raise ConfigError and OSError."""
 
-    def __init__(self, ip: str, name: str, folder: Path, fitness: Fitness, clock: Clock, rand: Rand) -> None:
+    def __init__(self, ip: str, name: str, fitness: Fitness, clock: Clock, rand: Rand) -> None:
         self._ip = ip
-        self._folder = folder
         self._clock = clock
         self._kernel = KernelAddress(ip, device := device_for(ip))
         holds, now_s = self._kernel.is_here(), clock.monotonic()
@@ -273,7 +272,6 @@ class _Candidacy:
         #: The last host that has claimed the address with ARP, and when.
         self._claim = b"", -inf
         self._abandoned = AbandonedAddress(lambda port: TcpProbe(IPv4Address(0), IPv4Address(ip), port))
-        self._has_earlier_table = True
         self._standing = Standing()
         self._is_paused = False
         self._renew_s = self._share_s = now_s
@@ -293,9 +291,6 @@ class _Candidacy:
                 raise
         self._do(self.election.tick(self._clock.monotonic()))
         self._set_rules()
-        if self._has_earlier_table:
-            remove_earlier_table(self._folder)
-            self._has_earlier_table = False
         if self.election.holds:
             self.heard_s = self._clock.monotonic()
             self._serve(self._clock.monotonic())

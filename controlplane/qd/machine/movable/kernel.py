@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
@@ -17,12 +16,9 @@ from controlplane.network.commands import load_rules, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.netlink import replace_address
 
-__all__ = ["LIFETIME_S", "KernelAddress", "remove_earlier_table"]
+__all__ = ["LIFETIME_S", "KernelAddress"]
 
 LIFETIME_S: Final = ADDRESS_LIFETIME_S
-#: The table of releases up to 0.5.0, and the file that shows its use.
-_EARLIER_TABLE: Final = "quarterdeck_api"
-_EARLIER_RECORD: Final = "api-address"
 
 
 class KernelAddress:
@@ -73,20 +69,9 @@ class KernelAddress:
             chains += f"chain pause {{ type filter hook prerouting priority -300; {rule}; }}\n"
         if chains != self._chains:
             table = f"table ip {self._table} {{\n{chains}}}\n" if chains else ""
-            load_rules(_no_table(self._table) + table)
+            load_rules(f"add table ip {self._table}\ndelete table ip {self._table}\n{table}")
             self._guard.remember()
             self._chains = chains
-
-
-def remove_earlier_table(folder: Path) -> None:
-    """Remove the rules that an earlier release has left at an upgrade. Its address expires by itself."""
-    if (record := folder / _EARLIER_RECORD).exists():
-        load_rules(_no_table(_EARLIER_TABLE))
-        record.unlink()
-
-
-def _no_table(name: str) -> str:
-    return f"add table ip {name}\ndelete table ip {name}\n"
 
 
 def _forward(ip: str, port: int, replicas: Sequence[str]) -> str:

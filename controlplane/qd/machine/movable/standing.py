@@ -26,7 +26,7 @@ from controlplane.network.serving import ServingReport, report_path
 from controlplane.qd.machine.api_address import device_for
 from controlplane.qd.machine.movable.frames import CLIENTS_MAX, Client
 from controlplane.qd.machine.movable.keeper import AddressKeeper
-from controlplane.qd.machine.movable.kernel import KernelAddress, remove_earlier_table
+from controlplane.qd.machine.movable.kernel import KernelAddress
 from controlplane.qd.machine.movable.stored import report_move
 from controlplane.qd.machine.routes import enable_forwarding, may_configure_network
 from controlplane.qd.machine.settings import MachineSettings, pki_of
@@ -181,7 +181,6 @@ def remove_addresses(folder: Path) -> None:
     """Remove the addresses and rules that a killed command has left. Safe to repeat. Raises ConfigError."""
     if not may_configure_network() or shutil.which("nft") is None:  # such a machine has never held an address
         return
-    remove_earlier_table(folder)
     for ip in _load(folder).ips:
         try:
             address = KernelAddress(ip, device_for(ip))

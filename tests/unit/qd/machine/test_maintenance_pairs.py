@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
-from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -16,7 +15,6 @@ import pytest
 
 from controlplane.base.processes.process import version
 from controlplane.base.security.revocations import SIGNING_KEYS
-from controlplane.client import ApiError
 from controlplane.diagnosis.maintenance import LOCK_TTL_S, MaintenanceKind
 from controlplane.local.pki import Pki
 from controlplane.pb.etcd.rpc_pb2 import Member
@@ -31,13 +29,12 @@ from controlplane.qd.machine import (
     rotation_steps,
     upgrade_steps,
 )
-from controlplane.qd.machine.maintenance_lock import LockHeldError, MaintenanceError, read_maintenance
+from controlplane.qd.machine.maintenance_lock import LockHeldError, read_maintenance
 from controlplane.qd.machine.restore_steps import replace_state
 from controlplane.qd.machine.revoking import load_revocations
 from controlplane.qd.machine.rotation_steps import AuthorityRotation, RotationOptions
 from controlplane.qd.machine.settings import MachineSettings
 from controlplane.qd.machine.upgrade import MachineState
-from controlplane.qd.machine.upgrade_lock import UpgradeLock
 from controlplane.recovery.installation import KEPT
 from controlplane.store.key_classes import fact_of
 from controlplane.transport.tls import Reloader
@@ -137,21 +134,6 @@ async def restart(command):
     )
 
 
-async def upgrade_of_0_7_0(command):
-    lock = UpgradeLock(command.admin.store, command.admin.host, clock=command.admin.clock, rand=command.admin.rand)
-    with suppress(ApiError):  # a move has ended its lease
-        holder = "unknown"
-        holder = await lock.take()
-    if holder:
-        raise MaintenanceError("refused")
-    renewing = asyncio.create_task(lock.keep())
-    try:
-        await effect()
-    finally:
-        renewing.cancel()
-    await lock.give_back()
-
-
 OPERATIONS = [upgrade, rotation, move, restore, member_removal, node_removal, restart]
 _ADVISED = {
     "qd upgrade": upgrade, "qd certs rotate": rotation, "qd store move": move, "qd member remove m3": member_removal,
@@ -224,7 +206,6 @@ def world(tmp_path, monkeypatch):
         rotation_steps: {**own_clients, "revoke_tokens": effect},
         AuthorityRotation: {"_survey": AsyncMock(return_value={}), "_spread": effect, "_plan": plan},
         move_steps: {"_statuses": AsyncMock(return_value={"m1": StatusResponse(ready=True)}), "_request": _move_keys},
-        removal: {"replica_statuses": AsyncMock(return_value={})},
         reconfigure: {
             **own_clients,
             "build_at": AsyncMock(return_value=""),
@@ -238,13 +219,8 @@ def world(tmp_path, monkeypatch):
     return made
 
 
-_PAIRS = [
-    pair for pair in itertools.product([*OPERATIONS, upgrade_of_0_7_0], repeat=2) if {*pair} != {upgrade_of_0_7_0}
-]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("one", "other"), _PAIRS)
+@pytest.mark.parametrize(("one", "other"), list(itertools.product(OPERATIONS, repeat=2)))
 async def test_two_operations_never_interleave_and_the_advice_finishes_both(world, one, other):
     for host, fate in itertools.product(("m1", "m2"), ("slow", "killed", "cancelled")):
         async for first in world.stopped_at_each_request(one):
@@ -269,7 +245,7 @@ async def test_two_operations_never_interleave_and_the_advice_finishes_both(worl
             assert len(turns) == len(set(turns)), f"{fate}, on {host}"
             for command in (first, second) if fate == "slow" else (second,):
                 if (error := command.task.exception()) is not None:
-                    assert isinstance(error, LockHeldError) or str(error) == "refused"
+                    assert isinstance(error, LockHeldError)
                     assert command not in world.effects
             await world.follow_advice()
 

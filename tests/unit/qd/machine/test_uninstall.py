@@ -9,7 +9,6 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -51,7 +50,6 @@ class Timeless(SystemClock):
 def cluster(monkeypatch):
     made = FakeCluster()
     monkeypatch.setattr(removal, "ClusterAdmin", lambda _, tls, say: FakeAdmin(made, tls=tls, say=say))
-    monkeypatch.setattr(removal, "replica_statuses", AsyncMock(return_value={}))
     monkeypatch.setattr("controlplane.qd.cli.uninstall.GrpcClient", lambda *_, **__: nullcontext())
     return made
 
