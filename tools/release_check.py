@@ -34,7 +34,6 @@ from controlplane.local.procfs import catches
 from controlplane.qd.terminal.tables import table
 from tools.release_record import RECORD, Attempt, Outcome, ReleaseRecord
 from tools.release_steps import (
-    ALIASES,
     ROOT,
     STEPS,
     CheckSet,
@@ -147,7 +146,7 @@ class Checks:
             name
             for word in words
             for name, step in self.steps.items()
-            if ALIASES.get(word, word) in (name, name.partition("/")[0], step.check_set)
+            if word in (name, name.partition("/")[0], step.check_set)
         )
         return list(dict.fromkeys(found))
 

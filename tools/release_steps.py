@@ -33,7 +33,6 @@ from tools.harness.logs import collected_logs
 from tools.release_record import Outcome
 
 __all__ = [
-    "ALIASES",
     "ROOT",
     "STEPS",
     "CheckSet",
@@ -419,4 +418,3 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
     "test-long/clients": _rotating(_without_tracebacks()(_long_goal), "clients"),
     **{f"test-long/{goal}": _rotating(_long_goal, goal) for goal in ("lowest", "pythons", "sim")},
 }
-ALIASES: Final = {"pulled-plug": "experiments/plug-holder"}

@@ -55,9 +55,7 @@ from tools.bench.page import BY_DEFAULT, SECTIONS
 from tools.bench.peers import OURS, PEER, RELEASE, cancel_at_signals
 from tools.bench.release import prepare_release
 
-#: Earlier names of cases.
-_ALIASES: Final = {"check-perf-tls": "check-perf"}
-_NAMES: Final = click.Choice([*NAMES, *_ALIASES])
+_NAMES: Final = click.Choice(list(NAMES))
 _FULL: Final = BenchSettings()
 _QUICK: Final = BenchSettings(
     rounds=1,
@@ -112,7 +110,6 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
 @click.option("--release", metavar="REF|FOLDER",
               help="Compare with this release instead: a git ref, or a source folder that is set up.")  # fmt: skip
 @click.option("--all-sides", is_flag=True, help="With --release: also run etcd or Kubernetes, in the same rounds.")
-@click.option("--goals", is_flag=True, hidden=True, expose_value=False, help="The default since release 0.5.0.")
 @click.option("--quick", is_flag=True, help="One run at small sizes, to test the benchmark. Does not update the page.")
 def main(
     only: Sequence[str],
@@ -176,7 +173,7 @@ def main(
 
 
 def _choose(only: Sequence[str], without: Sequence[str], settings: BenchSettings, budget: float | None) -> list[str]:
-    wanted = {_ALIASES.get(name, name) for name in only or BY_DEFAULT} - {_ALIASES.get(name, name) for name in without}
+    wanted = set(only or BY_DEFAULT) - set(without)
     if PEER not in settings.sides:
         if only and (others := sorted(wanted - WITH_RELEASE)):
             raise ConfigError(f"--release cannot run {', '.join(others)}; it runs {', '.join(sorted(WITH_RELEASE))}")

@@ -13,20 +13,8 @@ import pytest
 
 from tests.tidy.sources import ROOT
 from tools import release_steps
-from tools.release_check import Checks
-from tools.release_record import Outcome, ReleaseRecord
+from tools.release_record import Outcome
 from tools.release_steps import STEPS, CheckSet, StepError
-
-#: The names that ``STEPS`` took in 0.8.0, besides those of experiments and files.
-OLD_NAMES = """install-wheel install-git upgrade old-place pulled-plug test-native scale experiments owner real-host
-conformance e2e e2e-containerd e2e-other e2e-kills e2e-restarts api-diff controller-diff kubelet-diff agent-restarts
-agent-upgrade test-etcd searches calibration dr-drill test-long test-long/clients test-long/lowest test-long/pythons
-test-long/sim experiments/leader-kill test-long/tests/e2e/test_demo.py"""
-
-
-def test_the_names_of_earlier_steps_still_work():
-    checks = Checks(STEPS, ReleaseRecord(ROOT))
-    assert [name for name in OLD_NAMES.split() if not checks.named([name])] == []
 
 
 def test_exactly_one_step_runs_the_long_tests_of_each_file(monkeypatch):
