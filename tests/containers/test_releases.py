@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.releases import PREVIOUS
 from controlplane.qd.local_cluster.containerd_image import find_busybox, write_archive
 from tests.conftest import not_run
 from tests.e2e.support import REPOSITORY
 
 pytestmark = pytest.mark.timeout(600)  # each agent of the release compiles its modules first
-#: The last release whose containers had no PID namespaces.
-RELEASE = "29af1ac1"
+#: The last release whose containers had no PID namespaces. Pods outlive several upgrades.
+WITHOUT_PID_NAMESPACES = "29af1ac1"
 #: An agent that lives for one step. It starts a container if it has a name, and runs a command in each container.
 AGENT = """
 import asyncio, json, sys
@@ -66,11 +67,11 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     subprocess.run([sys.executable, "-m", "node.cleanup", "--state-dir", tmp_path / "state"], check=True)
 
 
-def released_source(folder: Path) -> Path:
-    archive = subprocess.check_output(["git", "archive", RELEASE, "controlplane", "node"], cwd=REPOSITORY)
-    (folder / "released").mkdir()
-    subprocess.run(["tar", "-x", "-C", folder / "released"], input=archive, check=True)
-    return folder / "released"
+def released_source(commit: str, folder: Path) -> Path:
+    archive = subprocess.check_output(["git", "archive", commit, "controlplane", "node"], cwd=REPOSITORY)
+    (folder / commit).mkdir()
+    subprocess.run(["tar", "-x", "-C", folder / commit], input=archive, check=True)
+    return folder / commit
 
 
 def agent(source: Path, folder: Path, start: str = "") -> dict[str, list[object]]:
@@ -83,19 +84,18 @@ def namespace(pid: object, name: str) -> str:
 
 
 def test_containers_are_adopted_in_an_upgrade_and_on_the_way_back(folder: Path) -> None:
-    released = released_source(folder)
-    before = agent(released, folder, "old")
+    before = agent(released_source(WITHOUT_PID_NAMESPACES, folder), folder, "old")
     upgraded = agent(REPOSITORY, folder, "new")
     (old, _), (new, _) = upgraded["old"], upgraded["new"]
     assert upgraded == {**before, "new": [new, "root"]}
     assert namespace(old, "pid") == namespace("self", "pid") != namespace(new, "pid")
     assert namespace(old, "ipc") == namespace(new, "ipc"), "the containers of a pod still share their IPC namespace"
-    assert agent(released, folder) == upgraded
+    assert agent(released_source(PREVIOUS.commit, folder), folder) == upgraded
 
 
 @pytest.mark.long
 def test_the_released_agent_can_use_the_new_helper_until_it_restarts(folder: Path) -> None:
-    released = released_source(folder)
-    shutil.copytree(REPOSITORY / "node/runtime/helper", released / "node/runtime/helper")
+    released = released_source(PREVIOUS.commit, folder)
+    shutil.copytree(REPOSITORY / "node/runtime/helper", released / "node/runtime/helper", dirs_exist_ok=True)
     shutil.copy(REPOSITORY / "node/runtime/mount_helper.py", released / "node/runtime")
     assert agent(released, folder, "main")["main"][1] == "root"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import re
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator
@@ -24,7 +23,7 @@ _TIMEOUT_S = 60.0
 
 
 class Fleet(ClusterUnderTest):
-    """Three replicas without TLS (0.1 does not support it) and possibly agents, whose code can be replaced."""
+    """Three replicas without TLS, and possibly agents, whose code can be replaced."""
 
     async def ready(self, name: str) -> None:
         """Return when the health port of the replica or agent reports that it is ready."""
@@ -55,14 +54,6 @@ class Fleet(ClusterUnderTest):
                         await client.move_leader(ids[name])
         finally:
             await client.close()
-
-    async def refuses(self, name: str, source: Path) -> None:
-        """Start a replica on its data with the code of ``source``. It must end with a message about the format."""
-        await asyncio.to_thread(self.cluster.processes.stop, [name], timeout_s=_TIMEOUT_S)
-        self.cluster.sources[name] = source
-        self.cluster.start(name)
-        await asyncio.to_thread(self.cluster.processes.wait_gone, name, timeout_s=_TIMEOUT_S)
-        assert re.search(r"format \d+, this version", self.cluster.processes.log_tail(name, 5))
 
     async def replace(self, name: str, source: Path | None) -> None:
         """Stop a process in order (a leader transfers its leadership first), and start it on its data with the code of

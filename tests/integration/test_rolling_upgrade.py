@@ -2,7 +2,7 @@
 
 No client notices, no data is lost, no pod restarts, and the replicas' states agree.
 
-The tests use real processes on one machine. The old versions are releases from the repository's own history, which run
+The tests use real processes on one machine. The old version is the last release from the repository's history, and runs
 with the dependencies of this environment. Without that history (in a shallow clone) these tests fail and are never
 skipped.
 """
@@ -30,10 +30,8 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.client.shared import SharedInformers
-from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.qd.local_cluster.spec import ReplicaSpec
-from controlplane.transport.channel import new_channel
 from tests.integration.rolling_upgrade_support import _TIMEOUT_S, Fleet, running
 
 #: A rolling upgrade replaces three replicas, and waits for the workload after each. On a busy machine that takes
@@ -215,28 +213,6 @@ async def nothing_deleted(client: GrpcClient) -> AsyncIterator[set[str]]:
         await asyncio.gather(running, return_exceptions=True)
 
 
-async def relocated(fleet: Fleet, *, nodes: int) -> None:
-    """Return when all objects are at the keys that Kubernetes uses."""
-    client = fleet.client()
-    try:
-        async with asyncio.timeout(_TIMEOUT_S):
-            while (await client.get_prefix(b"/registry/nodes/")).kvs:  # noqa: ASYNC110 - polls the leader's progress
-                await asyncio.sleep(0.1)
-        assert len((await client.get_prefix(b"/registry/minions/")).kvs) == nodes
-        assert (await client.get_prefix(b"/registry/services/specs/default/web")).kvs
-    finally:
-        await client.close()
-
-
-async def role_added(replica: ReplicaSpec) -> None:
-    """Release 0.1 has no users and roles, so this needs a newer format of log entries."""
-    channel = new_channel(replica.client)
-    try:
-        await rpc_pb2_grpc.AuthStub(channel).RoleAdd(rpc_pb2.AuthRoleAddRequest(name="after"), timeout=10)
-    finally:
-        await channel.close()
-
-
 class Controllers:
     """Makes the controllers create pods while replicas of two versions run. Two active sets of controllers would create
     too many pods."""
@@ -297,32 +273,6 @@ async def test_the_last_release_is_upgraded_to_this_tree_and_back_under_load(tmp
         assert fleet.cluster.running() == [r.name for r in fleet.cluster.spec.replicas]
 
 
-@pytest.mark.parametrize("version", list(releases.RELEASES)[:-1])
-@pytest.mark.long
-async def test_a_stopped_cluster_of_an_earlier_release_opens_whole_and_keeps_its_pods(
-    tmp_path: Path, version: str
-) -> None:
-    old = await asyncio.to_thread(releases.source_of, version, tmp_path / "old")
-    async with running(tmp_path, old, nodes=1) as fleet, api(fleet) as client:
-        assert list((old / "controlplane" / "raft" / "__pycache__").glob("*.pyc")), "the old code did not run"
-        service = await web(fleet)
-        processes = processes_of_pods(fleet.cluster)
-        for name in fleet.cluster.names:
-            fleet.cluster.kill(name)
-        fleet.cluster.sources.clear()
-        for name in fleet.cluster.names:
-            fleet.cluster.start(name)
-        for name in fleet.cluster.names:
-            await fleet.ready(name)
-        await relocated(fleet, nodes=1)
-        await role_added(fleet.cluster.spec.replicas[0])
-        assert await web(fleet) == service
-        assert processes_of_pods(fleet.cluster) == processes
-        assert set(await serving(client)) == set(processes)
-        if version in ("0.1.0", "0.2.0"):
-            await fleet.refuses("r1", old)
-
-
 @pytest.mark.long
 async def test_agents_with_pods_and_a_service_are_upgraded_with_the_replicas(tmp_path: Path) -> None:
     old = await asyncio.to_thread(releases.source_of, releases.newest(), tmp_path / "old")
@@ -333,7 +283,6 @@ async def test_agents_with_pods_and_a_service_are_upgraded_with_the_replicas(tmp
         assert len(processes) == _PODS
         async with api(fleet) as client, nothing_deleted(client):
             await roll(fleet, tmp_path / "history.jsonl", None, leader="last", service=service)
-            await relocated(fleet, nodes=len(fleet.cluster.spec.nodes))
         requests = load(tmp_path / "history.jsonl").of_kind("http")
         log.info("%d requests, %d attempts failed", len(requests), sum(op.attempts_failed for op in requests))
         assert len(requests) > 100
