@@ -213,6 +213,19 @@ async def nothing_deleted(client: GrpcClient) -> AsyncIterator[set[str]]:
         await asyncio.gather(running, return_exceptions=True)
 
 
+async def relocated(fleet: Fleet, *, nodes: int) -> None:
+    """Return when all objects are at the keys that Kubernetes uses."""
+    client = fleet.client()
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            while (await client.get_prefix(b"/registry/nodes/")).kvs:  # noqa: ASYNC110 - polls the leader's progress
+                await asyncio.sleep(0.1)
+        assert len((await client.get_prefix(b"/registry/minions/")).kvs) == nodes
+        assert (await client.get_prefix(b"/registry/services/specs/default/web")).kvs
+    finally:
+        await client.close()
+
+
 class Controllers:
     """Makes the controllers create pods while replicas of two versions run. Two active sets of controllers would create
     too many pods."""
@@ -283,6 +296,7 @@ async def test_agents_with_pods_and_a_service_are_upgraded_with_the_replicas(tmp
         assert len(processes) == _PODS
         async with api(fleet) as client, nothing_deleted(client):
             await roll(fleet, tmp_path / "history.jsonl", None, leader="last", service=service)
+            await relocated(fleet, nodes=len(fleet.cluster.spec.nodes))
         requests = load(tmp_path / "history.jsonl").of_kind("http")
         log.info("%d requests, %d attempts failed", len(requests), sum(op.attempts_failed for op in requests))
         assert len(requests) > 100

@@ -85,7 +85,7 @@ async def test_the_replicas_certificate_follows_the_address_of_the_api(folder: P
 async def test_without_the_authoritys_key_the_address_is_requested_once_and_then_with_the_renewals(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Machines of an earlier release renew the certificate without the address, and those without the key refuse."""
+    """The other machines may lack the key too, and then refuse."""
     asked = []
 
     async def renew(_folder, _machine, who) -> None:
