@@ -22,7 +22,7 @@ from chaos import releases
 from controlplane.qd.local_cluster import containerd_image
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.faults.relay import RelayFiles
-from tests.e2e.support import PATIENCE_S, WEB, Qd, wait_until
+from tests.e2e.support import PATIENCE_S, Qd, wait_until
 from tests.go_programs import built
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("kubectl", "kubernetes-client")]
@@ -56,8 +56,8 @@ def restart(cluster, name):
     cluster.start(name)
 
 
-def as_release(qd, release):
-    cluster, source = LocalCluster.open(qd.root), releases.source_of(release, qd.folder / "release")
+def as_last_release(qd):
+    cluster, source = LocalCluster.open(qd.root), releases.source_of(releases.newest(), qd.folder / "release")
     cluster.down()
     cluster.sources = dict.fromkeys([one.name for one in (*cluster.spec.replicas, *cluster.spec.nodes)], source)
     for name in cluster.names:
@@ -139,7 +139,7 @@ class TestFaults:
 
     def test_an_upgrade_from_the_last_release_fails_no_call(self, tmp_path, go_client):
         with running(tmp_path) as qd:
-            as_release(qd, releases.newest())
+            as_last_release(qd)
             with programs(qd, go_client) as said:
                 cluster = LocalCluster.open(qd.root)
                 for replica in cluster.spec.replicas:
@@ -173,17 +173,6 @@ class TestFaults:
             assert [one for one in late if one[1] in ("kubectl-failed", "client-go-failed")] == []
             assert "TLS handshake timeout" not in str(said["kubectl-failed"])
             assert informer_delay_s(said) < 4 + 2 * BACKOFF_S
-
-
-@pytest.mark.parametrize(
-    ("experiment", "rule"),
-    [("leader-isolated", "no open watch lacked a write"), ("leader-stop", "plain watches ended without an error")],
-)
-def test_the_checks_of_plain_clients_fail_on_0_8_0(tmp_path, experiment, rule):
-    with running(tmp_path, "--hosts", "links", "--apply", str(WEB)) as qd:
-        as_release(qd, "0.8.0")
-        result = qd.run("chaos", "run", experiment)
-        assert f"FAIL         {rule}" in result.stdout
 
 
 def copy_slowly(source, sink, chance):

@@ -7,18 +7,13 @@ import gc
 import logging
 import multiprocessing
 import os
-import shutil
 import signal
-import subprocess
 import sys
-import tempfile
 import time
 import traceback
 from collections import Counter
 from functools import partial
-from pathlib import Path
 
-from chaos import releases
 from tests.sim.logs import no_logged_traceback
 from tests.sim.violation import ViolationError
 from tests.sim.volumes.world import World
@@ -38,15 +33,6 @@ def _run(seed, only):
     return seed, failure, world.log, world.counts + Counter({"virtual seconds": round(world.clock.now_s - 1000)})
 
 
-def _on_release(version):
-    """Run this simulator on the controller and the agent of an earlier release."""
-    with tempfile.TemporaryDirectory() as folder:
-        source = releases.source_of(version, Path(folder))
-        shutil.copytree(Path(__file__).parent, source / "tests" / "sim" / "volumes", dirs_exist_ok=True)
-        shutil.copy(Path(__file__).parent.with_name("logs.py"), source / "tests" / "sim")
-        return subprocess.call([sys.executable, "-m", __package__, *sys.argv[1:], "--release="], cwd=source)
-
-
 def main():
     parser = argparse.ArgumentParser(prog="tests.sim.volumes", description=__doc__)
     parser.add_argument("--seed", type=int, help="run only this seed, and print its steps")
@@ -55,10 +41,7 @@ def main():
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes")
     parser.add_argument("--keep-going", action="store_true", help="run all seeds even if one fails")
     parser.add_argument("--invariant", type=int, choices=range(1, 7), help="check only this invariant")
-    parser.add_argument("--release", help="simulate the code of this release, such as 0.5.0")
     options = parser.parse_args()
-    if options.release:
-        return _on_release(options.release)
     gc.freeze()
     logging.disable(logging.WARNING)
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]

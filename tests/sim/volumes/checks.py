@@ -69,9 +69,7 @@ class Checks:
         if (files := self._world.place.saved.get(backup.snapshot)) is not None:
             is_whole = len(files) == len(self._world.apps[self._world.app_of[backup.volume]])
             self.require(2, len(set(files.values())) == 1, f"the backup {backup.name} has files of different times")
-            self.require(
-                2, is_whole or not self._world.is_current, f"the backup {backup.name} lacks a volume of its pod"
-            )
+            self.require(2, is_whole, f"the backup {backup.name} lacks a volume of its pod")
 
     def volume_changed(self, name):
         world, volume, old = self._world, self._world.volumes[name], self.home[name]

@@ -233,8 +233,7 @@ class _Relay:
 
 
 class _Tools:
-    """The functions of ``reading``, ``files`` and ``pause`` that the job runner and the fence call. Only agents of
-    earlier releases call ``read_samples`` and ``run``."""
+    """The functions of ``reading``, ``files`` and ``pause`` that the job runner and the fence call."""
 
     def __init__(self, world):
         self._world, self._place = world, world.place
@@ -251,18 +250,6 @@ class _Tools:
             writes = self._place.saved[job.source.snapshot][job.source.handle]
             machine.disk[job.handle] = Directory(machine, volume := job.handle.partition(".")[0], writes)
             self._world.checks.volume_changed(volume)
-
-    async def read_samples(self, _restic, job, _rand, _tell, unreadable=None):
-        await self._place.use(1)
-        for volume in job.volumes:
-            if not self._is_readable(volume):
-                unreadable(volume.handle, "the snapshot cannot be read")
-        return "read"
-
-    async def run(self, verb, *arguments, progress=None):
-        await self._place.use(0.5)
-        if verb == "forget":
-            await self._place.remove_snapshots(arguments)
 
     async def move(self, path, target):
         disk = self._world.machines[path.parent.name].disk
@@ -298,10 +285,9 @@ def simulated_tools(world):
 
     with (
         patch.multiple(
-            jobs, create=True, reading=tools, files=tools, VolumeSaver=lambda machine, *_: machine,
+            jobs, reading=tools, files=tools, VolumeSaver=lambda machine, *_: machine,
             RepositoryRelay=_Relay, log=SimpleNamespace(info=lambda *_: None, error=log_error),
         ),
-        patch.object(jobs.Restic, "run", tools.run),
         patch.multiple(fence, pause=tools, read_json=stored.get),
         patch.object(fence, "write_json", lambda path, value, **_: stored.update({path: value})),
     ):  # fmt: skip

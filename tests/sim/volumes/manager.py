@@ -22,8 +22,9 @@ class Manager:
         self._world = world
         self._caches = Caches(lambda: world.random.choice((0.001, 0.001, 0.02, world.lag_s)))
         env = Environment(Client(world.store, self._written), self._caches, self, world.clock, world.rand)
-        storage = (lambda _: Gateway(world.place, self._connect), world.place.open) if world.is_current else ()
-        self._controller = BackupController(env, self, lambda: "c1", *storage)
+        self._controller = BackupController(
+            env, self, lambda: "c1", lambda _: Gateway(world.place, self._connect), world.place.open
+        )
         self._caches.fill(world.store)
         world.store.watchers.append(self._caches.changed)
         self._tasks, self._wanted = [], {}

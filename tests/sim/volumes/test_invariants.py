@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 from tests.sim.violation import ViolationError
@@ -13,23 +10,12 @@ from tests.sim.volumes.world import World
 _BACKUPS = "controlplane.controllers.backups"
 
 
-@pytest.mark.parametrize("seed", [1, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
+@pytest.mark.parametrize("seed", [1, 48, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
 def test_the_invariants_hold(seed):
-    """All seeds but the first have found a fault."""
+    """Seed 48 finds a fail-over after a planned stop in ``make mutations``. The later ones have found real faults."""
     world = World(seed)
     world.run()
     assert world.writes > 50
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("invariant", "first", "found"),
-    [(1, 18, "after a planned stop"), (2, 4, "db-0 started with volumes of different times")],
-)
-def test_the_simulator_finds_the_lost_data_of_release_0_5(invariant, first, found):
-    options = ["--release=0.5.0", f"--invariant={invariant}", f"--first={first}", "--seeds=30", "--jobs=1"]
-    ended = subprocess.run([sys.executable, "-m", __package__, *options], capture_output=True, text=True, check=False)
-    assert found in ended.stdout, ended.stderr
 
 
 async def _finds_nothing(_self):

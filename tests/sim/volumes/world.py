@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import importlib.util
 import random
 import sys
 from collections import Counter
@@ -17,6 +15,7 @@ from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, PersistentVolumeClaim, Pod
+from tests.sim.volumes import user
 from tests.sim.volumes.api import Client, Store
 from tests.sim.volumes.checks import Checks
 from tests.sim.volumes.clock import VirtualLoop
@@ -24,11 +23,6 @@ from tests.sim.volumes.faults import FAULTS, STOPPED
 from tests.sim.volumes.machine import Directory, Machine, simulated_tools
 from tests.sim.volumes.manager import Manager
 from tests.sim.volumes.place import Place
-
-#: False on the source of release 0.5.0. It lacks the user's functions, so it gets only the faults.
-IS_CURRENT = importlib.util.find_spec("controlplane.kube.volume_history") is not None
-if IS_CURRENT:
-    from tests.sim.volumes import user
 
 _STEPS = 9
 _SILENT_S = 4.0
@@ -39,8 +33,6 @@ _RECREATED = 0.3
 
 class World:
     """``log`` tells what has happened, and ``counts`` how often. ``troubles`` has the faults of backups, by pod."""
-
-    is_current = IS_CURRENT
 
     def __init__(self, seed, only=None):
         self.random, self.rand, self.clock = random.Random(seed), SeededRand(seed), VirtualLoop()
@@ -53,14 +45,14 @@ class World:
         self.log, self.counts, self.writes = [], Counter(), 0
         self.lag_s, self.lost_answers = self.random.choice((0.01, 0.5, 2)), self.random.choice((0, 0, 0.03))
         #: How long pods stay on a silent node: the default, or an own toleration.
-        self.toleration_s = 300 if IS_CURRENT and seed % 4 == 0 else 0
+        self.toleration_s = 300 if seed % 4 == 0 else 0
         self.is_serving, self.serving_since_s, self.calm_since_ms = True, 0.0, 0
         self.manager, self._manager_at_s = None, 0.0
         self._ended = self.clock.create_future()
 
     def run(self):
         """Raises ViolationError, or the exception of a defect."""
-        terminal = user.simulated_terminal(self) if IS_CURRENT else contextlib.nullcontext()
+        terminal = user.simulated_terminal(self)
         with simulated_tools(self), terminal, asyncio.Runner(loop_factory=lambda: self.clock) as runner:
             runner.get_loop().set_exception_handler(lambda _, context: self.fail(context.get("exception")))
             self.spawn(self._story())
@@ -87,7 +79,7 @@ class World:
         self.spawn(self._tick())
         await asyncio.sleep(8)
         # Each seed leaves out some kinds of steps, so that the others meet more often.
-        kinds = FAULTS | (user.COMMANDS if IS_CURRENT else {})
+        kinds = FAULTS | user.COMMANDS
         chosen = self.random.sample(list(kinds), self.random.randint(4, len(kinds)))
         steps = []
         for step in self.random.choices(chosen, [kinds[one] for one in chosen], k=_STEPS):
@@ -95,11 +87,10 @@ class World:
             steps.append(self.spawn(step(self)))
             await asyncio.sleep(self.random.uniform(0, self.random.choice((2, 15, 70))))
         await asyncio.wait(steps)
-        if IS_CURRENT:
-            await self._settle()
-            await user.undo(self, must_work=True)
-            if self.random.random() < _RECREATED:
-                await user.restore_recreated_claim(self)
+        await self._settle()
+        await user.undo(self, must_work=True)
+        if self.random.random() < _RECREATED:
+            await user.restore_recreated_claim(self)
         self.checks.after_step()
         if not self._ended.done():
             self._ended.set_result(None)
