@@ -9,20 +9,22 @@ replica's certificate of that authority. So an attacker in between never learns 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import aiohttp
+from aiohttp.connector import Connection
 from google.protobuf.json_format import ParseDict
+from yarl import URL
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
@@ -132,10 +134,7 @@ async def ask_authorities(entrance: str) -> tuple[Any, str]:
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname = False
     anybody.verify_mode = ssl.CERT_NONE
-    async with _connected(entrance, anybody) as (reader, writer):
-        own_address = str(writer.get_extra_info("sockname")[0])
-        answer = await _call(entrance, reader, writer, "GET /v1/ca")
-    return answer, own_address
+    return await _call(entrance, anybody, _own_address, "/v1/ca")
 
 
 async def verify_machine(address: str, token: JoinToken, clock: Clock) -> TrustedMachine:
@@ -207,7 +206,7 @@ async def check_admission(
 ) -> None:
     """Send only the first request of :func:`join`, which changes nothing and needs no ports. Raises like it."""
     request = _request(token, machine, folder, intent, "unused")
-    answer = await _ask(met.entrance, _of_authority(met.authorities), "POST /v1/join", request)
+    answer = await _ask(met.entrance, _of_authority(met.authorities), "/v1/join", request)
     _check_settings(machine, answer, HostFacts.inspect())
 
 
@@ -234,7 +233,7 @@ async def join(
     word = rand.token(16).hex()
     request = _request(token, machine, folder, intent, word)
     async with _answering(machine, word.encode()):
-        ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
+        ask = partial(_ask, met.entrance, _of_authority(met.authorities), "/v1/join")
         answer = await ask(request)
         _check_settings(machine, answer, host or HostFacts.inspect())
         if machine.replica and not request["secret"]:
@@ -317,7 +316,7 @@ async def ask_replicas(entrances: Sequence[str], files: TlsFiles, path: str, req
         context.check_hostname = False  # any machine with a replica's certificate is accepted
         try:
             revocations = Revocations.load(revoked_names_of(files.ca))
-            return await _ask(entrance, context, f"POST {path}", request, revocations)
+            return await _ask(entrance, context, path, request, revocations)
         except JoinError as error:
             failures.append(error)
     raise failures[0] if failures else JoinError("no other machine is known")
@@ -325,10 +324,13 @@ async def ask_replicas(entrances: Sequence[str], files: TlsFiles, path: str, req
 
 async def ask_member(entrance: str, name: str, tls: Reloader, path: str, request: Mapping[str, Any]) -> Any:
     """Send a request to exactly this replica, unless it is revoked. Raises JoinError."""
-    async with _connected(entrance, tls.client) as (reader, writer):
-        if _replica_name(entrance, writer, tls.revocations) != name:
+
+    def check(transport: asyncio.Transport) -> None:
+        if _replica_name(entrance, transport, tls.revocations) != name:
             raise JoinError(f"{entrance} is not the machine {name}")
-        return await _call(entrance, reader, writer, f"POST {path}", request)
+
+    answer, _ = await _call(entrance, tls.client, check, path, request)
+    return answer
 
 
 async def identify(entrance: str, authorities: str, *, check_address: bool) -> tuple[str, str]:
@@ -336,14 +338,16 @@ async def identify(entrance: str, authorities: str, *, check_address: bool) -> t
     if no replica of these authorities answers. With ``check_address``, the certificate must name that address."""
     context = _of_authority(authorities)
     context.check_hostname = check_address
-    async with _connected(entrance, context) as (reader, writer):
-        name = _replica_name(entrance, writer)
-        return name, str((await _call(entrance, reader, writer, "GET /v1/ca")).get("cluster", ""))
+    answer, name = await _call(entrance, context, partial(_replica_name, entrance), "/v1/ca")
+    return name, str(answer.get("cluster", ""))
 
 
 async def holder_at(address: str, authorities: str) -> identity.Identity:
     """Return the identity of the server at a TLS port. Raises JoinError unless these authorities have certified it."""
-    async with _connected(address, _of_authority(authorities)) as (_, writer):
+    with _connecting(address):
+        async with asyncio.timeout(_CONNECT_S):
+            _, writer = await asyncio.open_connection(*split_address(address), ssl=_of_authority(authorities))
+    with closing(writer):
         return identity_of(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
 
 
@@ -351,7 +355,7 @@ async def ask_anonymously(
     entrance: str, authorities: str, revocations: Revocations, path: str, request: Mapping[str, Any]
 ) -> Any:
     """Send a request without a certificate to a replica of these authorities. Raises JoinError."""
-    return await _ask(entrance, _of_authority(authorities), f"POST {path}", request, revocations)
+    return await _ask(entrance, _of_authority(authorities), path, request, revocations)
 
 
 def entrance_at(address: str) -> str:
@@ -374,18 +378,22 @@ def _of_authority(authorities: str) -> ssl.SSLContext:
 async def _ask(
     entrance: str,
     context: ssl.SSLContext,
-    what: str,
+    path: str,
     request: Mapping[str, Any],
     revocations: Revocations | None = None,
 ) -> Any:
     """Send a request to a machine with a replica's certificate, and to no other. Raises JoinError."""
-    async with _connected(entrance, context) as (reader, writer):
-        _replica_name(entrance, writer, revocations)
-        return await _call(entrance, reader, writer, what, request)
+    check = partial(_replica_name, entrance, revocations=revocations)
+    answer, _ = await _call(entrance, context, check, path, request)
+    return answer
 
 
-def _replica_name(entrance: str, writer: asyncio.StreamWriter, revocations: Revocations | None = None) -> str:
-    shown = read_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+def _own_address(transport: asyncio.Transport) -> str:
+    return str(transport.get_extra_info("sockname")[0])
+
+
+def _replica_name(entrance: str, transport: asyncio.Transport, revocations: Revocations | None = None) -> str:
+    shown = read_certificate(transport.get_extra_info("ssl_object").getpeercert(binary_form=True))
     if revocations and shown.is_revoked_by(revocations):
         raise JoinError(f"the certificate of {entrance} was revoked, according to this machine's pki/ca.crt.revoked")
     if (who := shown.identity).kind is not IdentityKind.MEMBER:
@@ -393,30 +401,52 @@ def _replica_name(entrance: str, writer: asyncio.StreamWriter, revocations: Revo
     return who.name
 
 
-@asynccontextmanager
-async def _connected(
-    entrance: str, context: ssl.SSLContext
-) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+class _InspectingConnector[T](aiohttp.TCPConnector):
+    """Calls ``inspect`` after each TLS handshake, and keeps the result in ``found``. If ``inspect`` raises an error,
+    the server gets no request."""
+
+    found: T
+
+    def __init__(self, entrance: str, context: ssl.SSLContext, inspect: Callable[[asyncio.Transport], T]) -> None:
+        super().__init__(ssl=context, force_close=True)
+        self._entrance = entrance
+        self._inspect = inspect
+
+    async def connect(self, *arguments: Any, **options: Any) -> Connection:
+        with _connecting(self._entrance):
+            async with asyncio.timeout(_CONNECT_S):
+                try:
+                    connection = await super().connect(*arguments, **options)
+                except aiohttp.ClientConnectorError as error:
+                    raise error.os_error from None
+        try:
+            if connection.transport is None:
+                raise aiohttp.ServerDisconnectedError
+            self.found = self._inspect(connection.transport)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+@contextmanager
+def _connecting(entrance: str) -> Iterator[None]:
+    """Turn the errors of a connection attempt into JoinError."""
     host, port = split_address(entrance)
     try:
-        async with asyncio.timeout(_CONNECT_S):
-            reader, writer = await asyncio.open_connection(host, port, ssl=context, limit=_ANSWER_BYTES_MAX)
+        yield
     except ssl.SSLCertVerificationError as error:
         raise JoinError(
             f"the certificate of {entrance} is not valid for its cluster: {error.verify_message}"
         ) from error
     except ssl.SSLError as error:
         raise JoinError(f"{entrance} does not answer like `qd server`: {error.reason or error}") from error
-    except UnicodeError as error:
+    except ValueError as error:
         raise JoinError(
             f"{host!r} is not a valid address or host name: use the address that `qd server` prints"
         ) from error
     except OSError as error:
         raise JoinError(_why_unreachable(entrance, host, port, error)) from error
-    try:
-        yield reader, writer
-    finally:
-        writer.close()
 
 
 def _why_unreachable(entrance: str, host: str, port: int, error: OSError) -> str:
@@ -434,38 +464,46 @@ def _why_unreachable(entrance: str, host: str, port: int, error: OSError) -> str
     return f"{entrance} cannot be reached: {os.strerror(error.errno) if error.errno else error}"
 
 
-async def _call(
+async def _call[T](
     entrance: str,
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    what: str,
+    context: ssl.SSLContext,
+    inspect: Callable[[asyncio.Transport], T],
+    path: str,
     request: Mapping[str, Any] | None = None,
-) -> Any:
-    """Send one request, then close the connection."""
-    body = b"" if request is None else json.dumps(request).encode()
-    head = f"{what} HTTP/1.1\r\nHost: {entrance}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
-    writer.write(head.encode() + body)
+) -> tuple[Any, T]:
+    """Open a connection and pass it to ``inspect``. Then POST the request, or GET the path if there is no request.
+
+    Returns:
+        the answer, and the result of ``inspect``.
+    """
+    host, port = split_address(entrance)
+    with _connecting(entrance):
+        url = URL.build(scheme="https", host=host, port=port, path=path)
+    connector = _InspectingConnector(entrance, context, inspect)
+    method = "GET" if request is None else "POST"
     try:
-        async with asyncio.timeout(_ANSWER_S):
-            first, *fields = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower().split("\r\n")
-            status = int(first.split()[1])
-            length = int(next((field for field in fields if field.startswith("content-length:")), "").partition(":")[2])
-            if length > _ANSWER_BYTES_MAX:
-                raise ValueError(f"the response is too large: {length} bytes")
-            answer = parse_json(await reader.readexactly(length))
-    except (ssl.SSLError, ConnectionResetError, asyncio.IncompleteReadError) as error:
+        async with (
+            asyncio.timeout(_ANSWER_S),
+            aiohttp.ClientSession(connector=connector, auto_decompress=False) as session,
+            session.request(method, url, json=request, allow_redirects=False) as response,
+        ):
+            length = response.content_length
+            if length is None or length > _ANSWER_BYTES_MAX:
+                raise ValueError(f"the response has no length, or is too large: {length}")
+            answer = parse_json(await response.read())
+    except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError) as error:
         raise JoinError(
             f"{entrance} closed the connection. This may be another port of the cluster: machines join at the first "
             f"of its six ports, by default {PORT}. Otherwise, run the command again; this is safe"
         ) from error
     except OSError as error:
         raise JoinError(f"no answer from {entrance}: {error!r}; run the command again, which is safe") from error
-    except (ValueError, IndexError, asyncio.LimitOverrunError) as error:
-        raise JoinError(f"{entrance} does not answer like `qd server`: {error!r}") from error
-    if status != 200:
+    except (aiohttp.ClientError, ValueError) as error:
+        raise JoinError(f"{entrance} does not answer like `qd server`: {error}") from error
+    if response.status != 200:
         said = answer.get("error") if isinstance(answer, dict) else None
-        raise JoinError(str(said or f"{entrance} answers HTTP {status}"), status)
-    return answer
+        raise JoinError(str(said or f"{entrance} answers HTTP {response.status}"), response.status)
+    return answer, connector.found
 
 
 def _has_port(address: str) -> bool:

@@ -9,9 +9,9 @@ from controlplane.qd.machine import newcomer
 
 @pytest.fixture(autouse=True)
 def only_loopback_answers(monkeypatch):
-    def connected(address, context, original=newcomer._connected):
+    def connecting(address, original=newcomer._connecting):
         if re.fullmatch(r"(?!127\.)[0-9.]+:\d+", address):
             raise newcomer.JoinError(f"no answer from {address}")
-        return original(address, context)
+        return original(address)
 
-    monkeypatch.setattr(newcomer, "_connected", connected)
+    monkeypatch.setattr(newcomer, "_connecting", connecting)

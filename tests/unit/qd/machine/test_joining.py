@@ -421,6 +421,33 @@ async def test_what_goes_wrong_before_the_token_is_shown(first: Path, cluster: C
         await entrance.stop()
 
 
+@pytest.mark.parametrize(
+    ("response", "message"),
+    [
+        (b"", "closed the connection"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{}", "closed the connection"),
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "does not answer like"),
+        (b"HTTP/1.1 200 OK\r\n\r\n{}", "has no length"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 2000000\r\n\r\n", "too large"),
+        (b"HTTP/1.1 307 Moved\r\nLocation: /elsewhere\r\nContent-Length: 2\r\n\r\n{}", "answers HTTP 307"),
+    ],
+)
+async def test_the_response_of_another_program_is_refused(
+    first: Path, token: JoinToken, response: bytes, message: str
+) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(response)
+        writer.close()
+
+    files = pki_of(first).files(identity.member("m1"))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    async with await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context) as server:
+        with pytest.raises(JoinError, match=message):
+            await verify_machine(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", token, SystemClock())
+
+
 async def test_a_node_that_poses_as_a_replica_is_not_shown_the_token(
     first: Path, cluster: Cluster, token: JoinToken, tmp_path: Path
 ) -> None:
