@@ -3,6 +3,7 @@
 Usage: ``python -m tests.golden.make_objects COMMIT``
 
 Nodes, Services and Endpoints had other keys than in Kubernetes until ``controlplane.api.stored.relocation`` moved them.
+The libraries of that version must be installed.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from controlplane.base.formats.wording import counted
 from controlplane.qd.local_cluster import etcdctl
 from tools.bench import checkperf, large, load
 from tools.bench.address import address
@@ -43,7 +44,7 @@ _Case = Callable[[BenchContext], Awaitable[None]]
 async def writes(context: BenchContext, stores: _Stores) -> None:
     """Measure writes of 256-byte values in closed loops of 1 and 500 clients."""
     for clients in (1, 500):
-        what = f"writes, {clients} client{'s' * (clients > 1)}"
+        what = f"writes, {counted(clients, 'client')}"
         for peer in context.turns(stores):
             context.step(f"{what}: {peer.kind}")
             await _closed(context, peer, what, clients, load.put_of(_KEYS, _VALUE_BYTES, seed=clients))
@@ -53,7 +54,7 @@ async def steady_writes(context: BenchContext, stores: _Stores) -> None:
     """Measure writes at fixed rates that both systems can serve. This gives the latency that a client sees when the
     system is not overloaded."""
     for clients, rate in ((1, 200), (64, 1_000), (500, 1_000)):
-        what = f"open loop, {rate:,} writes/s by {clients} client{'s' * (clients > 1)}"
+        what = f"open loop, {rate:,} writes/s by {counted(clients, 'client')}"
         for peer in context.turns(stores):
             context.step(f"{what}: {peer.kind}")
             before = peer.cpu_s()

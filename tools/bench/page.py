@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Final, TypedDict
 
+from controlplane.base.formats.wording import counted
 from tools.bench.figures import Result, table
 
 __all__ = ["BY_DEFAULT", "SECTIONS", "CaseRecord", "PageSection", "page"]
@@ -191,7 +192,7 @@ def _paragraphs(name: str, section: PageSection, record: CaseRecord) -> Iterator
     yield f"## {section.title}"
     yield _wrapped(section.method)
     yield table(shown, section.columns)
-    facts = f"`{name}`, {runs} run{'s' * (runs != 1)} on {record['date']}: {record['versions']}; {record['machine']}."
+    facts = f"`{name}`, {counted(runs, 'run')} on {record['date']}: {record['versions']}; {record['machine']}."
     yield _wrapped(" ".join([facts, *record["cautions"]]))
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
+from controlplane.base.formats.wording import some_of
 from controlplane.base.releases import why_too_old
 
 __all__ = ["MachineState", "UpgradePlan", "UpgradeStep", "describe_missing", "plan", "successor", "to_do", "too_old"]
@@ -130,8 +131,7 @@ def too_old(parts: Sequence[MachineState]) -> list[str]:
     first, *others = old
     if not others:
         return [old[first]]
-    more = " and others" if len(others) > _NAMES_MAX else ""
-    return [old[first], f"also too old: {', '.join(others[:_NAMES_MAX])}{more}"]
+    return [old[first], f"also too old: {some_of(others, _NAMES_MAX)}"]
 
 
 def _release(build: str) -> tuple[int, ...]:
@@ -155,7 +155,7 @@ def describe_missing(own: MachineState, build: str, problems: Sequence[str], unr
     if not own.ready:
         return "its node is not Ready"
     if unready:
-        return f"not Ready again: {', '.join(unready[:5])}{' and more' if len(unready) > 5 else ''}"
+        return f"not Ready again: {some_of(unready, 5)}"
     return problems[0] if problems else ""
 
 

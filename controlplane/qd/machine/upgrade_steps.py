@@ -21,6 +21,7 @@ from typing import Any, Final, NoReturn
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.formats.wording import some_of
 from controlplane.base.processes.process import version
 from controlplane.base.releases import has_holes
 from controlplane.base.security.pki import write_private
@@ -389,8 +390,8 @@ class _Run:
         self.caller.show(f"{self.machine.name} runs {version()}" if has_changed else _runs_already(self.machine.name))
         if left:
             leads = next((part.name for part in parts if part.leads), "")
-            names = [f"{name} (the leader)" if name == leads else name for name in left[:10]]
-            self.caller.show(f"next: {', then '.join(names)}{' and others' if len(left) > 10 else ''}")
+            names = [f"{name} (the leader)" if name == leads else name for name in left]
+            self.caller.show(f"next: {some_of(names, 10, ', then ')}")
         else:
             self.caller.show("every machine is upgraded" if has_changed else "every machine runs this release")
 
