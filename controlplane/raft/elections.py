@@ -156,15 +156,24 @@ class LeaderWatch:
         self._died_at: dict[int, float] = {}
         #: (term, leader) of the last leader heard. A term never has a second leader.
         self.heard: tuple[int, int] = (0, 0)
-        #: When the last message of a leader really arrived. No excuse moves this time.
-        self.last_message_s = float("-inf")
+        #: When the last message of a leader really arrived, and when the first one after a silence did.
+        self._last_message_s = float("-inf")
+        self._contact_began_s = float("-inf")
+        #: The last sign of a working leader. The first messages after a silence are no such sign, because a link that
+        #: returns delivers what a leader sent before it stepped down.
+        self.leader_worked_s = float("-inf")
 
     def on_heard(self, term: int, leader: int) -> None:
         """Handle a message that only the leader of ``term`` sends."""
         now = self._clock.monotonic()
         self.heard = term, leader
         self._heard_at = now
-        self.last_message_s = now
+        silence_s = now - self._last_message_s
+        if silence_s > self._grace_s and silence_s > self._timeouts.leader_silence_s(now):
+            self._contact_began_s = now
+        self._last_message_s = now
+        if now - self._contact_began_s > self._grace_s:
+            self.leader_worked_s = now
         died_at = self._died_at.get(leader)
         if died_at is not None and now - died_at > self._grace_s:
             del self._died_at[leader]  # the leader is alive, although its address refuses connections

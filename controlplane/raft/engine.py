@@ -275,9 +275,9 @@ class Engine(LibraryRaft):
         return self._elections.reason
 
     @property
-    def leader_heard_s(self) -> float:
-        """See ``LeaderWatch.last_message_s``."""
-        return self._elections.watch.last_message_s
+    def leader_worked_s(self) -> float:
+        """See ``LeaderWatch.leader_worked_s``."""
+        return self._elections.watch.leader_worked_s
 
     @property
     def majority_heard_s(self) -> float:

@@ -513,7 +513,7 @@ class Replica:
         for term, leading in ready.leadership:
             if leading:
                 self._explain_election(term)
-                began_s = max(engine.leader_heard_s, self._majority_heard_s)
+                began_s = max(engine.leader_worked_s, self._majority_heard_s)
                 if math.isfinite(began_s):
                     self.failover = Failover(self._clock.monotonic() - began_s, self._clock.wall_ms())
             else:

@@ -59,3 +59,20 @@ def test_the_pause_covers_the_whole_time_without_a_majority(seed: int) -> None:
         write_at(stage, old)
         assert stage.leader() is old  # it has the longest log
         assert old.replica.failover.pause_s == pytest.approx(stage.now - began_s, abs=_TOLERANCE_S)
+
+
+def test_late_messages_of_a_deposed_leader_do_not_shorten_the_pause() -> None:
+    """Regression: a flapping link delivered old heartbeats, and the next leader reported half of the pause."""
+    with Stage() as stage:
+        old = stage.leader()
+        stage.run(2)
+        began_s = stage.now
+        stage.split(*([node] for node in stage.nodes))
+        stage.run(2)
+        for follower in stage.others(old):
+            stage.net.heal(old.name, follower.name)
+        stage.run(0.02)
+        stage.heal()
+        stage.split([old], stage.others(old))
+        write_at(stage, stage.others(old)[0])
+        assert stage.leader(but=old).replica.failover.pause_s == pytest.approx(stage.now - began_s, abs=_TOLERANCE_S)
