@@ -37,8 +37,10 @@ def _object(subject: str, part: str) -> tuple[str, str, str]:
 def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
     """Yield the problems. Overdue work is found by the clock, so it is found even if its process has died."""
     plan, objects, volumes = status.plan, status.objects, status.volumes
-    for part, report in (("objects", objects), ("volumes", volumes)):
-        for subject, why in report.failures.items():
+    # Only a running archive reports on the objects, so its last report stays when backups are disabled.
+    failures = {"objects": objects.failures if plan.enabled else {}, "volumes": volumes.failures}
+    for part, causes in failures.items():
+        for subject, why in causes.items():
             remedy = "When that is fixed, run `qd backup now`"
             if subject == SUSPENDED:
                 remedy = f"If it replaces the original, run {_enable(status)}; give a copy another location"
