@@ -10,6 +10,9 @@ election rule, section 5.4.1). Its whole log becomes the cluster's log, includin
 acknowledged, and it becomes the only member. All other members are recorded as removed. A removed member that returns
 with its old data is told of its removal and stops, so the old members cannot form a quorum.
 
+If acknowledged writes may be lost, the recovery is a restore of the survivor's state: it is counted, revisions jump
+forward, and every watch ends. Otherwise the lost revisions would be used again, and clients' caches would be wrong.
+
 The new state replaces the old one in the data directory in an order that can be undone after a stop at any moment:
 
     recovery.tmp/             the new state, complete and synced before the first move
@@ -24,7 +27,7 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -35,6 +38,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.base.files.presence import exists
 from controlplane.base.host.system import sync_to_disk
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.disk import RealDisk
@@ -53,7 +57,9 @@ from controlplane.raft.snapshots import SnapshotRef, SnapshotStore, seed_data_di
 from controlplane.raft.storage import newest_valid, supersede, superseded
 from controlplane.raft.types import Member
 from controlplane.recovery import quarantine
+from controlplane.recovery.installation import count_restore
 from controlplane.recovery.snapshot_file import write_snapshot
+from controlplane.store.snapshot import load, restored_state
 from controlplane.store.store import Store
 
 _log = logging.getLogger("quarterdeck.recover")
@@ -282,6 +288,16 @@ def _rewrite(disk: RealDisk, chosen: Survivor, decided: RecoveryPlan, clock: Clo
     membership = _alone(chosen)
     store = _state(disk, chosen)
     header = _header(chosen, membership, store, clock.wall_ms())
+    term = chosen.current_term + TERM_BUMP
+    state: Iterable[bytes] = store.snapshot()
+    if not decided.nothing_acknowledged_is_lost:
+        # The jump takes the place of a log entry. So the archive begins anew, and no replay leads across the jump.
+        header.index += 1
+        header.term = term
+        header.revision += RESTORE_REVISIONS
+        loaded = load(state)
+        count_restore(loaded)
+        state = restored_state(loaded, revision_bump=RESTORE_REVISIONS, applied_index=header.index)
     workspace = chosen.data_dir / WORKSPACE
     stamp = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC).strftime("%Y%m%dT%H%M%S.%fZ")
     backup = backup_of(chosen.data_dir, stamp)
@@ -300,7 +316,7 @@ def _rewrite(disk: RealDisk, chosen: Survivor, decided: RecoveryPlan, clock: Clo
     try:
         shutil.rmtree(workspace, ignore_errors=True)
         with contextlib.closing(RealDisk(workspace, create=True)) as made:
-            seed_data_dir(made, chosen.identity, header, store.snapshot(), term=chosen.current_term + TERM_BUMP)
+            seed_data_dir(made, chosen.identity, header, state, term=term)
             write_founding(made, Founding(chosen.identity.cluster_id, chosen.identity.member_id, membership))
         _write(workspace / RECORD_NAME, json.dumps(record, indent=2) + "\n")
     except OSError as error:

@@ -14,15 +14,27 @@ from click.testing import CliRunner
 from controlplane.base import failpoints
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.qd.cli.recover import recover as command
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import LogOwner
 from controlplane.raft.membership import Founding, Membership, membership_of, read_founding
+from controlplane.raft.snapshots import SnapshotRef
 from controlplane.raft.storage import open_storage
 from controlplane.raft.types import Member
 from controlplane.recovery import quarantine
-from controlplane.recovery.lost_quorum import RECORD_NAME, TERM_BUMP, WORKSPACE, Survivor, inspect, plan, recover
+from controlplane.recovery.lost_quorum import (
+    RECORD_NAME,
+    TERM_BUMP,
+    WORKSPACE,
+    Survivor,
+    inspect,
+    plan,
+    recover,
+    save_state,
+)
+from controlplane.recovery.snapshot_file import read_snapshot_file
 from controlplane.store.store import Store
 from tests.unit.recovery.lost_quorum_support import CLUSTER, Directory
 
@@ -44,7 +56,7 @@ def keys(path: Path, member: int) -> tuple[dict[str, str], Membership, int]:
         assert founding == Founding(CLUSTER, member, membership)
     finally:
         disk.close()
-    found = store.range(RangeRequest(key=b"\0", range_end=b"\0"))
+    found = store.range(RangeRequest(key=b"k", range_end=b"l"))
     return {kv.key.decode(): kv.value.decode() for kv in found.kvs}, membership, term
 
 
@@ -276,3 +288,37 @@ def test_the_command_changes_nothing_without_yes(tmp_path: Path) -> None:
     done = CliRunner().invoke(command, ["--data-dir", str(path), "--yes"])
     assert done.exit_code == 0, done.output
     assert keys(path, 1)[0] == {f"k{n}": f"v{n}" for n in range(2, 7)}
+
+
+def store_in(path: Path) -> Store:
+    saved = path.with_suffix(".qdsnap")
+    save_state(inspect(path), saved, time_ms=0)
+    store = Store(cluster_id=CLUSTER)
+    store.restore(read_snapshot_file(saved)[1])
+    saved.unlink()
+    return store
+
+
+def test_a_recovery_that_may_lose_writes_is_a_restore(tmp_path: Path) -> None:
+    """Regression: revisions were used twice, so a client's cache kept lost writes and missed new ones."""
+    path = Directory(tmp_path, 1).entries(2, 9).close()
+    before = store_in(path).revision
+    recover(plan([inspect(path)]), clock=ManualClock())
+    store = store_in(path)
+    assert store.restores == (1, before + RESTORE_REVISIONS)
+    assert store.revision == store.compact_revision == before + RESTORE_REVISIONS
+
+
+def test_no_archived_log_continues_across_such_a_recovery(tmp_path: Path) -> None:
+    """A replay of the old entries and the new ones would miss the jump of the revision."""
+    path = Directory(tmp_path, 1).entries(2, 9).close(term=4)
+    recover(plan([inspect(path)]), clock=ManualClock())
+    assert inspect(path).snapshot == SnapshotRef(10, 4 + TERM_BUMP)
+
+
+def test_a_recovery_that_loses_nothing_keeps_the_revisions(tmp_path: Path) -> None:
+    decided = plan(survivors_of(2, 4, tmp_path))
+    before = store_in(decided.chosen.data_dir).revision
+    recover(decided, clock=ManualClock())
+    store = store_in(decided.chosen.data_dir)
+    assert (store.revision, store.restores.number) == (before, 0)
