@@ -359,6 +359,18 @@ tests:
         eval_time: 2m
         exp_samples: [{labels: '{cluster="c"}', value: 1}]
 
+  - name: QuarterdeckManagerStalled
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_manager_stalls_total{cluster="c",instance="r1"}', values: '0x8 1x80'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckManagerStalled"})
+        eval_time: 5m
+        exp_samples: [{labels: "{}", value: 1}]
+      - expr: count(ALERTS{alertname="QuarterdeckManagerStalled"})
+        eval_time: 20m
+        exp_samples: []
+
   - name: QuarterdeckArchiveGap
     interval: 15s
     input_series:

@@ -17,7 +17,7 @@ groups:
         expr: max by (cluster, cause, severity, kind, namespace, name) (quarterdeck_problem_objects)
           or max by (cluster, cause, severity) (quarterdeck_problems{
           cause!~"no_leader|states_differ|store_nearly_full|replica_slow|requests_refused|inbox_drops",
-          cause!~"archive_behind|certificate_expires|certificate_refused|nodes_silent|link_down"}
+          cause!~"archive_behind|certificate_expires|certificate_refused|nodes_silent|link_down|manager_stalled"}
           unless quarterdeck_problems <= sum without (kind, namespace, name) (quarterdeck_problem_objects)) > 0
           or max by (cluster, cause, severity) (quarterdeck_problem_objects{kind="Pod"}
           and on (cluster, cause) quarterdeck_problem_objects offset 1m
@@ -82,6 +82,12 @@ groups:
         annotations:
           summary: Control-plane replicas of {{ $labels.cluster }} had different states at one entry of the log.
           action: The odd one has stopped. Let it join again from its machine, and keep its old data for a report. See docs/operating/disasters.md#one-machine-is-lost
+      - alert: QuarterdeckManagerStalled
+        expr: increase(quarterdeck_manager_stalls_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A manager of {{ $labels.cluster }} did no work, and {{ $labels.instance }} had to replace it.
+          action: Controllers and scheduler work again. If this repeats, report it with that replica's log (event=manager_stalled). See docs/operating/troubleshooting.md
       - alert: QuarterdeckDiskRefuses
         expr: quarterdeck_disk_failed == 1
         for: 15s

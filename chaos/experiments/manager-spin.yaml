@@ -88,3 +88,5 @@ extensions:
     budgets: {write_gap_s: 0.3, controllers_s: 5.0, elections: 0}
     workload: [kv, watch, http, deploy]
     replicas_min: 3
+    alerts:
+      - {alert: QuarterdeckManagerStalled}

@@ -7,6 +7,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from prometheus_client import Counter
+
 from controlplane.base.clock import Clock, until_tick_s, wait_event
 from controlplane.base.host.capacity import slow_step_s
 from controlplane.base.timing.patience import Patience, Stopwatch
@@ -26,9 +28,11 @@ LOOK_S_MAX: Final = 1.0
 #: Maximum delay of the answer to a report. The next report follows at once.
 _REPORT_S: Final = 0.5
 _METRICS_S: Final = 1.0
-#: A failure remains a problem for this long, so that the alert for problems fires.
+#: The status shows a failure for this long.
 _SHOWN_S: Final = 120.0
 _REASON_CHARS_MAX: Final = 200
+
+_STALLS: Final = Counter("quarterdeck_manager_stalls_total", "Managers that did no work and had to be replaced.")
 
 
 class LastFailure:
@@ -42,6 +46,7 @@ class LastFailure:
     def note(self, reason: str, name: str = "") -> None:
         """Record a failure. ``name`` is that of a manager without a replica."""
         log.error("event=manager_stalled manager=%s reason=%s", name or "own", reason)
+        _STALLS.inc()
         self._name, self._reason = name, reason
         self._at_s, self._at_ms = self._clock.monotonic(), self._clock.wall_ms()
 

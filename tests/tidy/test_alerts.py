@@ -52,11 +52,12 @@ def test_every_cause_of_the_diagnosis_has_an_alert() -> None:
         "replica_slow": "LoopSlow", "requests_refused": "RequestsRefused", "inbox_drops": "InboxDrops",
         "archive_behind": "ArchiveBehind", "nodes_silent": "NodesSilent",
         "certificate_expires": "CertificateExpires", "certificate_refused": "CertificateNotTaken",
-        "link_down": "LinkDown",
+        "link_down": "LinkDown", "manager_stalled": "ManagerStalled",
     }  # fmt: skip
     rules = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}
     excepted = "|".join(re.findall(r'cause!~"([^"]*)"', rules["QuarterdeckProblem"]["expr"])).split("|")
     assert sorted(excepted) == sorted(own)
     assert {f"Quarterdeck{name}" for name in own.values()} <= rules.keys()
-    sources = "".join(path.read_text() for path in (ROOT / "controlplane" / "diagnosis").glob("*.py"))
+    files = [*ROOT.glob("controlplane/diagnosis/*.py"), ROOT / "controlplane/replica/manager_link.py"]
+    sources = "".join(path.read_text() for path in files)
     assert [cause for cause in own if f'"{cause}"' not in sources] == []
