@@ -15,7 +15,7 @@ from typing import Final
 
 from chaos import releases
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.selectors import quorum_lost
+from chaos.cluster.selectors import TargetError, quorum_lost
 from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults.disks import until_dead
 from chaos.faults.fault import Fault, known
@@ -346,6 +346,8 @@ def _one_replica(fault: str, cluster: TestCluster, targets: Sequence[str]) -> st
         raise ConfigError(f"{fault}: the state is in etcd, not in the replicas")
     if len(targets) != 1 or targets[0] not in cluster.seen.replicas:
         raise ConfigError(f"{fault}: {', '.join(targets)}: must be one replica")
+    if targets[0] not in cluster.seen.member_ids:
+        raise TargetError(f"{fault}: {targets[0]} is not a member of the cluster; see qd member list")
     return targets[0]
 
 
@@ -397,9 +399,12 @@ async def _promoted(cluster: TestCluster, client: MembersClient, name: str) -> N
         member = await _find(cluster, client, name)
         if member is None:
             raise FaultError(f"{name} is not a member any more")
-        if not member.isLearner:
+        # A replica tells the cluster its name some time after it has caught up. Later faults find members by name.
+        if member.name and not member.isLearner:
             return
         try:
+            if not member.name:
+                raise StatusError(Code.FAILED_PRECONDITION, "it has not told the cluster its name")
             await client.promote(member.ID)
         except StatusError as error:
             # The learner may still lag behind, or a voter may be slow for a moment: try again, as an operator would.
