@@ -69,9 +69,21 @@ def setup_logging(level: str = "info") -> None:
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)
     logging.getLogger("quarterdeck").setLevel(level.upper())
+    logging.getLogger("asyncio").addFilter(_is_no_late_write)
     logging.captureWarnings(capture=True)
     sys.unraisablehook = _report_unraisable
     rotate_own_log()
+
+
+def _is_no_late_write(record: logging.LogRecord) -> bool:
+    """Return False for a harmless report of uvloop. Its TLS layer may write once more to a connection that the peer has
+    just reset. The connection's owner learns of the reset in the usual way."""
+    if record.exc_info is None or not record.getMessage().startswith("Fatal error on SSL protocol"):
+        return True
+    error = record.exc_info[1]
+    return not (
+        isinstance(error, RuntimeError) and str(error).startswith("unable to perform operation on <TCPTransport")
+    )
 
 
 def _report_unraisable(failure: sys.UnraisableHookArgs) -> None:
