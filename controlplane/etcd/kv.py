@@ -46,7 +46,7 @@ from controlplane.etcd.patience import CallerScores
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Condemn, Reply, RestoreProgress
-from controlplane.raft.types import Applied, NeverSent, RaftHandle, UnknownOutcome, outdated
+from controlplane.raft.types import Applied, NeverSent, RaftHandle, UnknownOutcome
 from controlplane.store.auth import check_change, check_compact, check_lease_read, check_lease_write, check_read
 from controlplane.store.auth import check_txn as check_txn_permissions
 from controlplane.store.errors import (
@@ -69,7 +69,6 @@ from controlplane.store.txn import (
     check_request,
     check_txn,
     is_read_only,
-    peer_revision_of,
 )
 
 _log = logging.getLogger("quarterdeck.etcd")
@@ -331,11 +330,6 @@ class LocalKV:
     ) -> bytes:
         """Put a serialized command in the log, and wait until this replica has applied it. Returns the serialized
         response."""
-        # During an upgrade, a replica that does not know this kind would apply the command as a rejection, and its
-        # state would differ.
-        needs = peer_revision_of(kind)
-        if needs and (old := self._raft.members_below(needs)):
-            raise outdated(old)
         self.freeze.before_write()
         term = self._raft.term
         outcome = await self._raft.propose(
@@ -426,8 +420,6 @@ class LocalKV:
         operator has freed space (delete, compact) and cleared the alarm. The state may exceed its quota by the writes
         that were already proposed (as in etcd, server/storage/quota.go)."""
         member_id = self._raft.status().member_id
-        if self._raft.members_below(peer_revision_of("alarm")):
-            return  # during an upgrade, each replica checks its own quota, as it does before the alarm
         if not self._store.alarms.has(member_id, rpc_pb2.NOSPACE):
             _log.error(
                 "event=no-space size_bytes=%d quota_bytes=%d: writes are refused; delete or compact keys, then clear "

@@ -162,7 +162,7 @@ class Lessor:
         deadline_s = self._clock.monotonic() + timeout_ms / 1000
         result = await self._join_batch(lease_id, deadline_s)
         if isinstance(result, StatusError):
-            # The leader may have changed, or may be of an earlier release, which does not know batches.
+            # The leader may have changed.
             if self._clock.monotonic() + _ASK_AGAIN_S >= deadline_s:
                 raise StatusError(result.code, result.message)
         elif result != _NOT_RENEWED:

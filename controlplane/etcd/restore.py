@@ -39,8 +39,7 @@ from controlplane.pb.quarterdeck.internal.v1.command_pb2 import (
     RestoreProgress,
 )
 from controlplane.pb.quarterdeck.internal.v1.restore_pb2 import RestoreQuery, RestoreReadiness
-from controlplane.raft.types import RaftHandle, outdated
-from controlplane.store.snapshot import LAYOUT_KEY
+from controlplane.raft.types import RaftHandle
 from controlplane.store.store import Store
 
 log = logging.getLogger("quarterdeck.restore")
@@ -53,9 +52,6 @@ _LOOK_EVERY_S: Final = 5.0
 _ASK_TIMEOUT_MS: Final = 2_000
 _STEP_TIMEOUT_MS: Final = 10_000
 _TOKEN_KEY_BYTES: Final = 32
-#: The first revision of the peer protocol (transport.frames) whose replicas find objects under the keys that Kubernetes
-#: uses.
-_KUBERNETES_PLACES_REVISION: Final = 3
 #: The disk needs space for the pieces twice: in the log, and as a part of the next snapshot.
 _DISK_FACTOR: Final = 2
 _DISK_SPARE_BYTES: Final = 48 * MIB
@@ -153,13 +149,8 @@ class LiveRestore:
 
         Raises:
             StatusError: Aborted, if the received data differ from the sent data, and nothing was changed.
-                FailedPrecondition, if a member of an earlier release could not find the objects in the new state. Also
-                the errors of a write.
+                Also the errors of a write.
         """
-        stage = self._store.restoring
-        has_moved = stage is not None and stage.keyspace.get(LAYOUT_KEY) is not None
-        if has_moved and (old := self._raft.members_below(_KUBERNETES_PLACES_REVISION)):
-            raise outdated(old)
         commit = RestoreCommit(
             id=id, digest=digest, revision_bump=RESTORE_REVISIONS, token_key=self._rand.token(_TOKEN_KEY_BYTES)
         )

@@ -67,7 +67,7 @@ class ReplicaList:
         self._clock = clock
         self._running: dict[str, peers_pb2.RosterEntry] = {}
         self._changed = asyncio.Event()
-        #: Every replica that has run, including stopped and removed ones. Releases up to 0.6 do not write these keys.
+        #: Every replica that has run, including stopped and removed ones.
         self.registered: dict[str, peers_pb2.RosterEntry] = {}
         self.old = OldReplicas()
         #: The current leader, or None.
@@ -85,9 +85,7 @@ class ReplicaList:
     @property
     def members(self) -> list[peers_pb2.RosterEntry]:
         """The members of the cluster, whether they run or not."""
-        # A replica of release 0.6 continues after its removal.
-        of_old_release = {name: entry for name, entry in self._running.items() if not entry.instance}
-        return [entry for _, entry in sorted((self.registered | of_old_release).items()) if not entry.is_removed]
+        return [entry for _, entry in sorted(self.registered.items()) if not entry.is_removed]
 
     def member(self, name: str) -> peers_pb2.RosterEntry | None:
         """Return the entry of a process, or None if it is not listed."""

@@ -62,8 +62,6 @@ _WAITING_MAX: Final = 64
 _SPACED_MAX: Final = 16
 #: An entry counts as large once no entry was finished for this time. A replica that is only behind finishes many.
 _LARGE_ENTRY_S: Final = 0.25
-#: The first Hello.revision whose peers understand pre-votes.
-_PRE_VOTE_REVISION = 1
 #: Formats of log entries, by the first Hello.revision whose peers can read them.
 _FORMATS = {2: HASHED_WHOLE_FORMAT, 3: KUBERNETES_PLACES_FORMAT}
 _TIMED_OUT = StatusError(Code.UNAVAILABLE, "etcdserver: request timed out")
@@ -255,7 +253,7 @@ class Core:
         self._linked.add(peer_id)
         self._link_generation[peer_id] = self._link_generation.get(peer_id, 0) + 1
         self._choose_format()
-        self.engine.connected(peer_id, knows_pre_vote=revision >= _PRE_VOTE_REVISION)
+        self.engine.connected(peer_id)
 
     def link_down(self, peer_id: int) -> None:
         """Record that the link to the peer is down. All messages in flight are lost."""

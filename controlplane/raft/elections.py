@@ -234,12 +234,11 @@ class PreVotes:
         if self._term is not None and seq == self._seq:
             self._granted.add(peer_id)
 
-    def won(self, term: int, voters: AbstractSet[int], *, willing: AbstractSet[int]) -> bool:
-        """Whether a majority of this replica and ``voters``, the other voters, would elect this replica. The peers in
-        ``willing`` count as supporters without being asked."""
+    def won(self, term: int, voters: AbstractSet[int]) -> bool:
+        """Whether a majority of this replica and ``voters``, the other voters, would elect this replica."""
         if self._term != term:
             return False
-        supporters = (self._granted | willing) & voters
+        supporters = self._granted & voters
         return 2 * (1 + len(supporters)) > 1 + len(voters)
 
     def close(self) -> None:
@@ -293,8 +292,6 @@ class Elections:
         self._hastened_retries = 0
         self.watch = LeaderWatch(clock, engine.timeouts, grace_s=2 * config.heartbeat_ms / 1000)
         self._pre_votes = PreVotes()
-        #: Connected peers whose version does not know pre-votes. They count as supporters.
-        self._without_pre_vote: set[int] = set()
         #: No leader has been heard since this process started. So this replica sends a pre-vote soon after it connects
         #: to a peer, and does not wait for an election timeout. If there is a leader after all, its heartbeat or the
         #: pre-vote shows it.
@@ -332,17 +329,10 @@ class Elections:
 
     # -- links -------------------------------------------------------------------------------------------------
 
-    def connected(self, peer_id: int, *, knows_pre_vote: bool) -> None:
+    def connected(self, peer_id: int) -> None:
         self.watch.on_connected(peer_id)
-        if knows_pre_vote:
-            self._without_pre_vote.discard(peer_id)
-        else:
-            self._without_pre_vote.add(peer_id)
         if self.eager:
             self.pull_in(self._config.hasten_min_ms, self._config.hasten_max_ms)
-
-    def disconnected(self, peer_id: int) -> None:
-        self._without_pre_vote.discard(peer_id)
 
     def peer_died(self, peer_id: int) -> None:
         self.watch.on_died(peer_id)
@@ -363,7 +353,7 @@ class Elections:
             return
         if engine.election_deadline == NEVER_S:
             self.pull_in(self._config.election_min_ms, self._config.election_max_ms)
-        if not voters or self._pre_votes.won(engine.term, voters, willing=self._without_pre_vote):
+        if not voters or self._pre_votes.won(engine.term, voters):
             # A single voter needs no pre-vote, because there is no other voter to disturb or to wait for.
             self._pre_votes.close()
             engine.election_deadline = _AT_ONCE_S
@@ -382,9 +372,6 @@ class Elections:
         engine.forget_leader()
         self._gave_way = False
         seq = self._pre_votes.ask(engine.term)
-        if self._pre_votes.won(engine.term, voters, willing=self._without_pre_vote):
-            self._pre_votes.close()
-            return
         if self._pre_votes.rounds <= _RETRIES_HASTENED:
             low_ms, high_ms = self._config.hastened_retry_min_ms, self._config.hastened_retry_max_ms
         else:
@@ -392,7 +379,7 @@ class Elections:
         self.pull_in(low_ms, high_ms, keep_earlier=False)
         last_index, last_term = self._standing()
         question = raft_pb2.PreVote(last_index=last_index, last_term=last_term, seq=seq)
-        for peer_id in sorted(voters - self._without_pre_vote):
+        for peer_id in sorted(voters):
             self._send(peer_id, raft_pb2.RaftMessage(term=engine.term, pre_vote=question))
 
     def after_tick(self, *, was_leader: bool, term: int) -> None:
@@ -452,7 +439,7 @@ class Elections:
         last_index, last_term = self._standing()
         self.watch.on_standing(peer_id, term)
         # A slow replica may read the answer that wins its own pre-vote, and a peer's question, in the same step.
-        stands = self._pre_votes.won(engine.term, self._peers.voters, willing=self._without_pre_vote)
+        stands = self._pre_votes.won(engine.term, self._peers.voters)
         is_vacant = term + 1 > engine.term and not self._leader_lives() and not stands
         granted = is_vacant and (ask.last_term, ask.last_index) >= (last_term, last_index)
         if (

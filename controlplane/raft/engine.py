@@ -194,10 +194,10 @@ class Engine(LibraryRaft):
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    def connected(self, peer_id: int, *, knows_pre_vote: bool = True) -> None:
+    def connected(self, peer_id: int) -> None:
         """Handle a new link to the peer."""
         self._peers.connected.add(peer_id)
-        self._elections.connected(peer_id, knows_pre_vote=knows_pre_vote)
+        self._elections.connected(peer_id)
         if peer_id in self._peers:
             self._links._onNodeConnected(self._peers[peer_id])
             self.next_append_at = 0.0  # a restarted follower cannot serve until it has heard its leader
@@ -205,7 +205,6 @@ class Engine(LibraryRaft):
     def disconnected(self, peer_id: int) -> None:
         """Handle the loss of the link to the peer. All messages in flight are lost."""
         self._peers.connected.discard(peer_id)
-        self._elections.disconnected(peer_id)
         self._links._onNodeDisconnected(self._peers[peer_id])
 
     def peer_died(self, peer_id: int) -> None:

@@ -15,7 +15,7 @@ from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import (
     MembershipUpdate,
 )
 from controlplane.raft.core import Core
-from controlplane.raft.types import AddMember, Member, MemberChange, PromoteMember, RemoveMember, UpdateMember, outdated
+from controlplane.raft.types import AddMember, Member, MemberChange, PromoteMember, RemoveMember, UpdateMember
 
 _log = logging.getLogger("quarterdeck.members")
 
@@ -25,8 +25,6 @@ _RETRY_S = 0.03
 #: Time limit for one attempt at one leader.
 _ATTEMPT_MS = 2_000
 _HANDOVER_MS = 2_000
-#: The first revision of the peer protocol that knows entries which change the members.
-_CONFIG_REVISION = 1
 
 
 class ReplicaParts(Protocol):
@@ -40,7 +38,6 @@ class ReplicaParts(Protocol):
     async def call_id(self, member_id: int, channel: str, payload: bytes, *, timeout_ms: int) -> bytes: ...
     async def transfer_leadership(self, target_id: int | None, *, timeout_ms: int) -> None: ...
     async def next_step(self, *, deadline: float) -> None: ...
-    def members_below(self, revision: int) -> list[str]: ...
 
 
 class MemberChanges:
@@ -108,9 +105,6 @@ class MemberChanges:
         change, attempt_id = _from_wire(request), request.attempt_id
         deadline = self._clock.monotonic() + request.timeout_ms / 1000
         not_leader = MembershipReply(not_leader=True)
-        if old := self._replica.members_below(_CONFIG_REVISION):
-            # An old member would treat the entry as corruption, and would not accept further messages from this leader.
-            raise outdated(old)
         while core.engine.is_leader and self._clock.monotonic() < deadline:
             term = core.engine.term
             known = attempt_id in core.engine.memberships.active.attempts

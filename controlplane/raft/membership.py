@@ -101,8 +101,7 @@ class Membership:
             after = self._with(replace(member, learner=False))
         else:
             after = self._updated(self._need(change.member_id), change)
-        # Pending promotions are stored as the newest attempts, because a leader of an older version also keeps the
-        # newest attempts.
+        # Pending promotions are stored as the newest attempts, so that they are never dropped.
         done = [attempt for attempt in self.attempts if attempt not in owed]
         return replace(after, attempts=(*done, attempt_id, *sorted(owed))[-_ATTEMPTS_KEPT:])
 

@@ -390,8 +390,7 @@ class SnapshotTransfer:
         if self._holds(ref):
             self._answer(peer_id, term, ref, offset=0, installed=True)
             return
-        # A sender of an older version does not identify its file. Then the sender's id stands for the file.
-        source = SnapshotSource(ref, chunk.total_bytes, chunk.file_sha256 or peer_id.to_bytes(8, "big"))
+        source = SnapshotSource(ref, chunk.total_bytes, chunk.file_sha256)
         receiving = self._receiving
         if receiving is None or receiving.source != source:
             if receiving is not None:

@@ -11,17 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
 
-from controlplane.base.errors import Code, StatusError
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
-
-
-def outdated(names: Sequence[str]) -> StatusError:
-    """The error for a request that must wait until these members run a newer version. See RaftHandle.members_below."""
-    runs = "runs" if len(names) == 1 else "run"
-    return StatusError(
-        Code.FAILED_PRECONDITION,
-        f"quarterdeck: {', '.join(names)} {runs} an older version that does not know this request; upgrade first",
-    )
 
 
 class RaftRole(Enum):

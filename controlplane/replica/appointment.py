@@ -272,7 +272,7 @@ class Appointer:
         due_s = self._clock.monotonic() + _LOOK_REMOTE_S
         state = await self._ask(name, manager_pb2.ManagerRequest(wait_ms=int(_LOOK_REMOTE_S * 1000)))
         if _works(state, appointment_id) and (left_s := due_s - self._clock.monotonic()) > 0:
-            await self._clock.sleep(left_s)  # a replica of an earlier release answers at once
+            await self._clock.sleep(left_s)  # an early answer must not cause a busy loop
         return state
 
     async def _is_broken(self, fence: api_pb2.Fence) -> bool:

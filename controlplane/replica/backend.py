@@ -566,7 +566,7 @@ class PeerClocks:
             asked_ms = self._clock.wall_ms()
             try:
                 answer = await self._raft.call(name, CHANNEL, b"", timeout_ms=_TIMEOUT_MS)
-            except StatusError:  # the member is down, or its release is too old
+            except StatusError:  # the member is down
                 continue
             if len(answer) == _WALL_MS.size:
                 found[name] = (_WALL_MS.unpack(answer)[0] - (asked_ms + self._clock.wall_ms()) / 2) / 1000

@@ -175,7 +175,7 @@ class SlowLeader:
     async def _ask(self, name: str) -> WaitTotals | None:
         try:
             answer = await self._raft.call(name, _CHANNEL, b"", timeout_ms=_CALL_MS)
-        except StatusError:  # the member is down or slow, or its release is too old
+        except StatusError:  # the member is down or slow
             return None
         return WaitTotals(*_WIRE.unpack_from(answer + bytes(_WIRE.size))) if len(answer) >= _WIRE_BYTES_MIN else None
 

@@ -70,9 +70,6 @@ _KEYS_MIN: Final = 1_000
 _STEP: Final = 512
 #: Number of keys that are sorted in one step. The sorted runs are merged while the answer is made.
 _RUN: Final = 2_048
-_KNOWN_TO_0_1 = frozenset(
-    ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_checkpoint", "lease_expire")
-)
 #: Most operations in a transaction, on all levels and in both branches. They take about a tenth of a second on every
 #: replica.
 _TXN_OPS_ALL_MAX: Final = 10_000
@@ -592,12 +589,6 @@ def _holds_stepwise(keyspace: Keyspace, compare: e.Compare, now: int, pace: _Pac
 
 
 # -- checks before a request is proposed
-
-
-def peer_revision_of(kind: str) -> int:
-    """The first revision of the peer protocol (transport.frames) whose replicas know this kind of command. An older
-    replica would apply the command as a rejection, and its state would differ from that of the others."""
-    return 0 if kind in _KNOWN_TO_0_1 else 1
 
 
 def check_request(kind: str, request: Any) -> None:

@@ -83,10 +83,6 @@ class FakeRaft:
         #: If set, the replica applies the writes of others only at its next read barrier or its own next write.
         self.lags = False
         self._owed: list[tuple[int, int, Proposal]] = []
-        #: The peer protocol revisions of the other replicas, by name, as far as this replica knows them.
-        self.revisions: dict[str, int] = {}
-        #: Names of the replicas to which this one has not been connected since its start.
-        self.unmet: set[str] = set()
 
     # -- control by the test ------------------------------------------------------------------------------------
 
@@ -211,10 +207,7 @@ class FakeRaft:
         self.set_leader(names[0])
 
     def members_below(self, revision: int) -> list[str]:
-        return sorted(name for name, known in self.revisions.items() if known < revision)
-
-    def members_unmet(self) -> list[str]:
-        return sorted(self.unmet)
+        return []
 
     @property
     def is_learner(self) -> bool:

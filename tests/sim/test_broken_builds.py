@@ -74,7 +74,7 @@ def votes_are_counted_as_they_come(node: SimNode) -> None:
         answers[:] = [seq, answers[1] + 1 if answers[0] == seq else 1]
 
     pre_votes.on_granted = granted
-    pre_votes.won = lambda term, voters, willing: (
+    pre_votes.won = lambda term, voters: (
         pre_votes._term == term and answers[0] == pre_votes._seq and 2 * (1 + answers[1]) > 1 + len(voters)
     )
 

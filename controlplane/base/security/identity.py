@@ -10,7 +10,7 @@ user         ``<name>``                        any groups of the user
 ===========  ================================  ======================
 
 A node is one of our agents. The second organization of a kubelet keeps its certificate away from everything that only
-agents may do, even at replicas and agents of earlier releases, which refuse that subject.
+agents may do.
 
 Every other subject is a user, as in Kubernetes, whatever its name looks like. Only the exact subjects above can act as
 a replica or an agent, and a user is never in the group ``system:members``. Users of the group ``system:masters`` may do

@@ -12,7 +12,7 @@ from controlplane.etcd.restore import LiveRestore
 from controlplane.pb.etcd.rpc_pb2 import NOSPACE, AlarmRequest, PutRequest, RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
-from controlplane.store.snapshot import LAYOUT_KEY, NO_DIGEST, chained, load, split_state
+from controlplane.store.snapshot import NO_DIGEST, chained, load, split_state
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
@@ -93,21 +93,6 @@ async def test_another_clusters_snapshot_needs_force(rig: Rig) -> None:
     assert refused.value.code is Code.FAILED_PRECONDITION
     assert rig.stores[0].restoring is None
     await rig.restores[0].begin(rig.begin(cluster_id=5, force=True), state_bytes=1)
-
-
-async def test_a_snapshot_with_moved_objects_waits_until_all_members_support_the_new_keys(rig: Rig) -> None:
-    """Replicas of such a release would treat all nodes as deleted."""
-    await rig.put(LAYOUT_KEY)
-    rig.save()
-    await rig.restores[0].begin(rig.begin(), state_bytes=1)
-    for n, piece in enumerate(rig.pieces):
-        await rig.restores[0].chunk(ID, n, piece)
-    rig.rafts[0].revisions["r3"] = 2
-    with pytest.raises(StatusError, match="r3 runs an older version"):
-        await rig.restores[0].commit(ID, rig.digest)
-    rig.rafts[0].revisions["r3"] = 3
-    await rig.restores[0].commit(ID, rig.digest)
-    assert rig.values()[b"k00"] == b"changed"
 
 
 async def test_a_restore_does_not_begin_and_names_the_member_that_lacks_disk_space(rig: Rig) -> None:

@@ -198,15 +198,6 @@ def test_a_leader_does_not_hold_writes_for_a_successor_that_is_far_behind() -> N
     assert isinstance(told[0], Applied)
 
 
-def test_peers_of_a_version_without_pre_vote_still_elect_a_leader() -> None:
-    fleet = Fleet(3)
-    for core in fleet.cores.values():
-        for peer in sorted({1, 2, 3} - {core.me.id}):
-            core.link_up(peer, revision=0)
-    fleet.pass_time(3)
-    assert fleet.leader()
-
-
 def test_a_leader_that_loses_its_quorum_in_a_transfer_fails_it_in_time_and_does_not_spin() -> None:
     """Regression: the caller waited beyond its deadline, and the replica's event loop used a whole processor."""
     fleet = Fleet(3)

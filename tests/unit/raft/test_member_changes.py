@@ -71,9 +71,6 @@ class AnsweringReplica:
     async def next_step(self, *, deadline: float) -> None:
         raise AssertionError("everything is applied")
 
-    def members_below(self, revision: int) -> list[str]:
-        return []
-
 
 async def test_a_change_is_answered_with_the_current_membership_if_a_later_change_overtakes_it() -> None:
     """Regression: a member that published its name meanwhile stopped with StopIteration."""

@@ -91,15 +91,15 @@ async def test_a_learner_is_added_through_a_follower_catches_up_and_is_promoted(
 
 @pytest.fixture
 def outdated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replicas that start from now on report version 0.1."""
-    monkeypatch.setattr(peer, "PROTOCOL_REVISION", 0)
+    """Replicas that start from now on report an earlier revision of the protocol."""
+    monkeypatch.setattr(peer, "PROTOCOL_REVISION", 2)
 
 
-async def test_membership_changes_are_refused_while_a_member_does_not_support_them(
-    outdated: None, cluster: Growing
-) -> None:
-    with pytest.raises(StatusError, match=r"runs? an older version that does not know this request; upgrade first"):
-        await cluster.add(await cluster.lead(), "r4")
+async def test_a_replica_knows_which_members_speak_an_earlier_revision(outdated: None, cluster: Growing) -> None:
+    leader = await cluster.lead()
+    replica = cluster.replicas[leader]
+    await cluster.until(lambda: replica.members_below(3) == sorted(set(cluster.names) - {leader}))
+    assert replica.members_below(2) == []
 
 
 async def test_a_removed_follower_stops_and_stops_again_after_a_restart(cluster: Growing) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -70,6 +71,7 @@ class Follower:
             index=INDEX,
             snapshot_term=TERM,
             total_bytes=len(file),
+            file_sha256=hashlib.sha256(file).digest(),
             offset=offset,
             data=file[offset : offset + size],
         )
