@@ -45,7 +45,6 @@ _COMPILED = (
     "kube/quantity.py",
     "base/byte_limited_cache.py",
     "base/formats/encoding.py",
-    "base/plain_metrics.py",
     "base/loop/gaps.py",
     "transport/ports/pacing.py",
     "transport/ports/paced_transport.py",

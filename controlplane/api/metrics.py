@@ -11,7 +11,6 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.plain_metrics import LabeledCounter, LabeledGauge, Observations, PlainHistogram, Series
 from controlplane.kube.errors import ApiError
 
 __all__ = [
@@ -40,23 +39,23 @@ COMPONENT: Final = "apiserver"
 _LONG_RUNNING: Final = ("WATCH", "CONNECT")
 _LABELS: Final = ("verb", "group", "version", "resource", "subresource", "scope", "component")
 
-REQUESTS: Final = LabeledCounter(
+REQUESTS: Final = Counter(
     "apiserver_request_total", "Requests to the resource API, by what they asked for and their HTTP code.",
     (*_LABELS, "dry_run", "code"),
 )  # fmt: skip
-REQUEST_SECONDS: Final = PlainHistogram(
+REQUEST_SECONDS: Final = Histogram(
     "apiserver_request_duration_seconds", "Time to answer a request of the resource API.", _LABELS,
     buckets=(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0),
 )  # fmt: skip
 #: Always equal to the request duration: no part of the time is subtracted here. Alerts on the error budget use this
 #: metric.
-REQUEST_SLI_SECONDS: Final = PlainHistogram(
+REQUEST_SLI_SECONDS: Final = Histogram(
     "apiserver_request_sli_duration_seconds", "Time to answer a request of the resource API that counts as service.",
     _LABELS, buckets=(0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0),
 )  # fmt: skip
-INFLIGHT: Final = LabeledGauge("apiserver_current_inflight_requests", "Requests being served now.", ("request_kind",))
+INFLIGHT: Final = Gauge("apiserver_current_inflight_requests", "Requests being served now.", ("request_kind",))
 LONGRUNNING: Final = Gauge("apiserver_longrunning_requests", "Watches, logs and connections to pods open now.", _LABELS)
-WATCH_EVENTS: Final = LabeledCounter(
+WATCH_EVENTS: Final = Counter(
     "apiserver_watch_events_total", "Events sent to watches.", ("group", "version", "resource")
 )
 DECODE_ERRORS: Final = Counter(
@@ -106,10 +105,10 @@ def code_after(error: BaseException, *, is_stream: bool = False) -> int:
 def count_request(labels: tuple[str, ...], dry_run: str, code: int, took_s: float) -> None:
     """Record a finished request with its HTTP code. ``labels`` come from :func:`labels_of`."""
     if labels[0] in _LONG_RUNNING:
-        REQUESTS.labels(*labels, dry_run, str(code)).value += 1
+        REQUESTS.labels(*labels, dry_run, str(code)).inc()
         return
     requests, seconds, sli_seconds = _series(labels, dry_run, code)
-    requests.value += 1
+    requests.inc()
     seconds.observe(took_s)
     sli_seconds.observe(took_s)
 
@@ -129,13 +128,13 @@ def show_zero_errors() -> None:
 
 
 @lru_cache(maxsize=4_096)  # finding a series by its labels takes longer than changing it
-def _series(labels: tuple[str, ...], dry_run: str, code: int) -> tuple[Series, Observations, Observations]:
+def _series(labels: tuple[str, ...], dry_run: str, code: int) -> tuple[Counter, Histogram, Histogram]:
     requests = REQUESTS.labels(*labels, dry_run, str(code))
     return requests, REQUEST_SECONDS.labels(*labels), REQUEST_SLI_SECONDS.labels(*labels)
 
 
 @lru_cache(maxsize=2)
-def inflight(*, writes: bool) -> Series:
+def inflight(*, writes: bool) -> Gauge:
     """The series that counts the running requests that write, or those that only read."""
     return INFLIGHT.labels("mutating" if writes else "readOnly")
 

@@ -192,7 +192,7 @@ class ResourceService:
         if not request.operation.verb:
             request.operation = _operation(name, call, self._kind_of(message, call.resource), message)
         inflight = metrics.inflight(writes=call.writes)
-        inflight.value += 1
+        inflight.inc()
         try:
             request.begin_step("authorization")
             await access.check_agent(request, path, message)
@@ -216,7 +216,7 @@ class ResourceService:
                         answer = reduced_list(await answer.serialized())
             return answer
         finally:
-            inflight.value -= 1
+            inflight.dec()
             request.begin_step("answer")
 
     def _date_automatic_retry(self, options: api_pb2.WriteOptions, request: Request) -> None:
@@ -291,7 +291,7 @@ class ResourceService:
                     async for events in batches:
                         if by_roles:  # end the watch when the caller loses the permission
                             allowing = await access.check_again(request, asked, allowing)
-                        sent.value += len(events)
+                        sent.inc(len(events))
                         batch = [reduced_event(event.SerializeToString()) for event in events] if reduce else events
                         guarded.hold()  # a client cannot resume within a revision, nor within the existing objects
                         if objects_left:

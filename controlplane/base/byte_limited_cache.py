@@ -10,8 +10,9 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Any, Final
 
+from prometheus_client import Counter, Gauge
+
 from controlplane.base.limits import MIB
-from controlplane.base.plain_metrics import LabeledCounter, LabeledGauge
 
 __all__ = ["CACHES_BYTES_MAX", "HITS", "MISSES", "ByteLimitedCache", "CacheBudget"]
 
@@ -20,9 +21,9 @@ CACHES_BYTES_MAX: Final = 192 * MIB
 #: Memory that each entry needs in addition to its stated size: the tuples of key and value, and the slot in the table.
 _ENTRY_BYTES: Final = 400
 
-HITS: Final = LabeledCounter("quarterdeck_cache_hits_total", "Lookups that a cache has answered.", ("cache",))
-MISSES: Final = LabeledCounter("quarterdeck_cache_misses_total", "Lookups whose result was computed.", ("cache",))
-_BYTES: Final = LabeledGauge("quarterdeck_cache_bytes", "Size of a cache. All caches share one limit.", ("cache",))
+HITS: Final = Counter("quarterdeck_cache_hits_total", "Lookups that a cache has answered.", ("cache",))
+MISSES: Final = Counter("quarterdeck_cache_misses_total", "Lookups whose result was computed.", ("cache",))
+_BYTES: Final = Gauge("quarterdeck_cache_bytes", "Size of a cache. All caches share one limit.", ("cache",))
 
 
 class CacheBudget:
@@ -44,7 +45,10 @@ class ByteLimitedCache[T]:
 
     def __init__(self, bytes_max: int, name: str, budget: CacheBudget = _OF_THE_PROCESS) -> None:
         self._bytes_max = bytes_max
-        self._bytes, self._hits, self._misses = _BYTES.labels(name), HITS.labels(name), MISSES.labels(name)
+        self._bytes = 0
+        self._hits = HITS.labels(name)
+        self._misses = MISSES.labels(name)
+        _BYTES.labels(name).set_function(lambda: self._bytes)
         # A plain dictionary would search its first entry among the slots of all evicted ones.
         self._made: OrderedDict[Hashable, tuple[T, int]] = OrderedDict()
         self._budget = budget
@@ -53,9 +57,9 @@ class ByteLimitedCache[T]:
     def get(self, key: Hashable) -> T | None:
         """The cached result for a key, or None."""
         if (found := self._made.get(key)) is None:
-            self._misses.value += 1
+            self._misses.inc()
             return None
-        self._hits.value += 1
+        self._hits.inc()
         return found[0]
 
     def peek(self, key: Hashable) -> T | None:
@@ -68,18 +72,18 @@ class ByteLimitedCache[T]:
         size, budget, before = size + _ENTRY_BYTES, self._budget, self._made.pop(key, None)
         self._made[key] = made, size
         added = size if before is None else size - before[1]
-        self._bytes.value += added
+        self._bytes += added
         budget.free_bytes -= added
-        while self._bytes.value > self._bytes_max or budget.free_bytes < 0:
+        while self._bytes > self._bytes_max or budget.free_bytes < 0:
             full = self
-            if self._bytes.value <= self._bytes_max:
-                full = max([(cache._bytes.value, id(cache), cache) for cache in budget.caches])[2]
+            if self._bytes <= self._bytes_max:
+                full = max([(cache._bytes, id(cache), cache) for cache in budget.caches])[2]
             full.pop(next(iter(full._made)))
         return made
 
     def pop(self, key: Hashable) -> T | None:
         """Remove the result for a key, and return it. None if there is none."""
         made, size = self._made.pop(key, (None, 0))
-        self._bytes.value -= size
+        self._bytes -= size
         self._budget.free_bytes += size
         return made

@@ -127,12 +127,7 @@ class LeaderGuard:
                 and the call is not a ``local_read``.
         """
         said: dict[str, Any] = dict(context.invocation_metadata() or ())
-        counts = metrics.CLIENT_REQUESTS.stream if stream else metrics.CLIENT_REQUESTS.unary
-        version = said.get(_CLIENT_VERSION_KEY) or "unknown"
-        if version in counts:
-            counts[version] += 1
-        else:
-            metrics.CLIENT_REQUESTS.note(counts, version)
+        metrics.count_client_request("stream" if stream else "unary", said.get(_CLIENT_VERSION_KEY) or "unknown")
         if self._raft.is_learner and not local_read and not self._non_voting:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: rpc not supported for learner")
         if said.get(REQUIRE_LEADER_KEY) == "true" and self._raft.status().leader is None:

@@ -22,12 +22,13 @@ from collections.abc import AsyncIterator, Generator, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypedDict, cast
 
+from prometheus_client import Counter
+
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.formats.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.limits import PROPOSALS_PENDING_MAX, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
 from controlplane.base.loop.cooperative import call_cooperatively, in_steps
-from controlplane.base.plain_metrics import PlainCounter
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import (
@@ -147,11 +148,11 @@ class KVService(rpc_pb2_grpc.KVServicer):
     async def Txn(self, request: rpc_pb2.TxnRequest, context: Context) -> rpc_pb2.TxnResponse:  # noqa: N802
         return await self._kv.txn(request, **await self._admit(context, metrics.TXN))
 
-    async def _admit(self, context: Context, served: PlainCounter) -> _Terms:
+    async def _admit(self, context: Context, served: Counter) -> _Terms:
         """Count a write, or refuse it if this replica does not serve it now. Returns the arguments for
         :class:`LocalKV`."""
         self._guard.check(context)
-        served.count += 1
+        served.inc()
         request_id, first_attempt_index = request_id_of(context), 0
         if request_id:
             # The client may retry the write on another replica. This replica sends the client the present log index,
@@ -167,7 +168,7 @@ class KVService(rpc_pb2_grpc.KVServicer):
 
     async def Range(self, request: rpc_pb2.RangeRequest, context: Context) -> rpc_pb2.RangeResponse:  # noqa: N802
         self._guard.check(context, local_read=request.serializable)
-        metrics.RANGE.count += 1
+        metrics.RANGE.inc()
         # This project's own server sends an answer in pieces. Other servers need a single message.
         rest: list[bytes] | None = [] if getattr(context, "takes_pieces", False) else None
         response = await self._kv.range(

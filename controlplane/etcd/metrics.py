@@ -13,15 +13,14 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, UnknownMetricFamily
 
-from controlplane.base.plain_metrics import PlainCounter
 from controlplane.base.processes.process import CheckOutcomes
 from controlplane.raft.types import RaftHandle
 from controlplane.store.store import Store
 
-PUT: Final = PlainCounter("etcd_mvcc_put_total", "Put requests served by this member.")
-RANGE: Final = PlainCounter("etcd_mvcc_range_total", "Range requests served by this member.")
-DELETE: Final = PlainCounter("etcd_mvcc_delete_total", "DeleteRange requests served by this member.")
-TXN: Final = PlainCounter("etcd_mvcc_txn_total", "Transactions served by this member.")
+PUT: Final = Counter("etcd_mvcc_put_total", "Put requests served by this member.")
+RANGE: Final = Counter("etcd_mvcc_range_total", "Range requests served by this member.")
+DELETE: Final = Counter("etcd_mvcc_delete_total", "DeleteRange requests served by this member.")
+TXN: Final = Counter("etcd_mvcc_txn_total", "Transactions served by this member.")
 
 LEASE_GRANTED: Final = Counter("etcd_debugging_lease_granted_total", "Leases granted through this member.")
 LEASE_REVOKED: Final = Counter("etcd_debugging_lease_revoked_total", "Leases revoked through this member.")
@@ -54,52 +53,26 @@ _CLIENT_VERSION_CHARS: Final = 32
 WATCH_EVENTS: Final = Counter("etcd_debugging_mvcc_events_total", "Events sent to watchers by this member.")
 
 
-class _ClientRequests:
-    """Numbers of requests by the client's version and by kind."""
+_CLIENT_REQUESTS: Final = Counter(
+    "etcd_server_client_requests", "Requests by the client's version and by kind, unary or stream.",
+    ["type", "client_api_version"],
+)  # fmt: skip
+#: The series of that metric, by kind and by the client's version.
+_CLIENT_SERIES: Final[dict[str, dict[str, Counter]]] = {"unary": {}, "stream": {}}
 
-    def __init__(self) -> None:
-        #: Plain numbers, which the code that serves a request increases.
-        self.unary: dict[str, int] = {}
-        self.stream: dict[str, int] = {}
-        REGISTRY.register(self)
-
-    def note(self, counts: dict[str, int], said: str) -> None:
-        """Count a request whose client version is not in ``counts`` yet."""
-        version = said[:_CLIENT_VERSION_CHARS]
-        if version not in counts and len(counts) >= _CLIENT_VERSIONS_MAX:
-            version = "other"
-        counts[version] = counts.get(version, 0) + 1
-
-    def collect(self) -> Iterator[Metric]:
-        """Called by the registry at each scrape."""
-        family = CounterMetricFamily(
-            "etcd_server_client_requests", "Requests by the client's version and by kind, unary or stream.",
-            labels=["type", "client_api_version"],
-        )  # fmt: skip
-        for kind, counts in (("unary", self.unary), ("stream", self.stream)):
-            for version, count in counts.items():
-                family.add_metric([kind, version], count)
-        yield family
+#: The watch streams that are open on this member.
+WATCH_STREAMS: Final[set[object]] = set()
 
 
-CLIENT_REQUESTS: Final = _ClientRequests()
-
-
-class _Open:
-    """A plain number of objects that are open now."""
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    def inc(self) -> None:
-        self.count += 1
-
-    def dec(self) -> None:
-        self.count -= 1
-
-
-#: Watch streams open on this member.
-WATCH_STREAMS: Final = _Open()
+def count_client_request(kind: str, client_version: str) -> None:
+    """Count a ``unary`` or ``stream`` request."""
+    series = _CLIENT_SERIES[kind]
+    version = client_version[:_CLIENT_VERSION_CHARS]
+    if version not in series and len(series) >= _CLIENT_VERSIONS_MAX:
+        version = "other"
+    if version not in series:
+        series[version] = _CLIENT_REQUESTS.labels(kind, version)
+    series[version].inc()
 
 
 class ClientBytes:
@@ -176,7 +149,7 @@ class StateMetrics:
                 "Watches with events that are not sent yet.",
                 store.watches.unsynced,
             ),
-            ("etcd_debugging_mvcc_watch_stream_total", "Watch streams open on this member.", WATCH_STREAMS.count),
+            ("etcd_debugging_mvcc_watch_stream_total", "Watch streams open on this member.", len(WATCH_STREAMS)),
         ):
             yield UnknownMetricFamily(name, text, value=float(count))
         changes = CounterMetricFamily("etcd_server_leader_changes_seen_total", "Changes of leader seen by this member.")

@@ -139,12 +139,12 @@ class WatchService(rpc_pb2_grpc.WatchServicer):
         self._guard.check(context, stream=True)
         caller = self._authorizer.caller(context)
         stream = _Stream(self._kv, self._store, context, caller, self._responses, self._watches_of, self._clock)
-        metrics.WATCH_STREAMS.inc()
+        metrics.WATCH_STREAMS.add(stream)
         try:
             await serve(self._guard, context, together(stream.read(requests), stream.send(), self._tick(stream)))
         finally:
             stream.close()
-            metrics.WATCH_STREAMS.dec()
+            metrics.WATCH_STREAMS.discard(stream)
 
     async def _tick(self, stream: _Stream) -> None:
         while True:

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from prometheus_client import Counter, Gauge, Histogram
 
-from controlplane.base.plain_metrics import PlainGauge, PlainHistogram
-
 #: Buckets as in etcd: 1 ms, doubling up to 8 s.
 _DISK_BUCKETS_S = tuple(0.001 * 2**n for n in range(14))
 
-WAL_FSYNC_SECONDS = PlainHistogram(
+WAL_FSYNC_SECONDS = Histogram(
     "etcd_disk_wal_fsync_duration_seconds", "Seconds to write and sync the log once.", buckets=_DISK_BUCKETS_S
-).labels()
+)
 WAL_TORN_TAILS = Counter("quarterdeck_wal_torn_tails_total", "Torn ends of the log removed at start after a crash.")
 WAL_TRUNCATED_ENTRIES = Counter(
     "quarterdeck_raft_log_truncated_entries_total",
@@ -26,7 +24,7 @@ DISK_FAILURES = Counter(
 DISK_FAILED = Gauge("quarterdeck_disk_failed", "1 while this replica is closed because of a disk error.")
 DISK_FULL = Gauge("quarterdeck_disk_full", "1 while the replica's disk has less than 16 MiB or no inode free.")
 DISK_RESERVE_BYTES = Gauge("quarterdeck_disk_reserve_bytes", "Bytes that the log can still write to a full disk.")
-LOG_BYTES = PlainGauge("quarterdeck_raft_log_bytes", "Bytes of log entries held in memory.")
+LOG_BYTES = Gauge("quarterdeck_raft_log_bytes", "Bytes of log entries held in memory.")
 SNAPSHOT_SAVE_SECONDS = Histogram(
     "etcd_snap_db_save_total_duration_seconds", "Seconds to create and save one snapshot.", buckets=_DISK_BUCKETS_S
 )
@@ -42,18 +40,18 @@ HEARTBEAT_SEND_FAILURES = Counter(
 INBOX_DROPPED = Counter(
     "quarterdeck_raft_inbox_dropped_total", "Messages from peers dropped because too many were waiting."
 )
-APPLY_SECONDS = PlainHistogram(
+APPLY_SECONDS = Histogram(
     "etcd_disk_backend_commit_duration_seconds", "Seconds per step to apply committed entries to the state.",
     buckets=_DISK_BUCKETS_S,
-).labels()  # fmt: skip
+)  # fmt: skip
 SLOW_APPLY = Counter("etcd_server_slow_apply_total", "Steps in which applying entries took longer than 100 ms.")
 SLOW_READ_INDEXES = Counter("etcd_server_slow_read_indexes_total", "Linearizable reads that took longer than a second.")
 READ_INDEXES_FAILED = Counter("etcd_server_read_indexes_failed_total", "Linearizable reads that failed.")
-ENTRY_WRITES = PlainHistogram(
+ENTRY_WRITES = Histogram(
     "quarterdeck_raft_entry_writes",
     "Number of writes in one log entry.",
     buckets=(1, 2, 4, 8, 16, 32, 64, 128, 256, 512),
-).labels()
+)
 TERM = Gauge("quarterdeck_raft_term", "Raft term.")
 SNAPSHOTS_INSTALLED = Counter(
     "quarterdeck_raft_snapshots_installed_total", "Snapshots received from the leader and installed."

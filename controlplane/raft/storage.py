@@ -312,7 +312,7 @@ class RaftJournal:
 
     def _account(self, delta_bytes: int) -> None:
         self._bytes += delta_bytes
-        LOG_BYTES.value = self._bytes
+        LOG_BYTES.set(self._bytes)
 
 
 def _bytes_of(entries: Sequence[Entry]) -> int:

@@ -20,13 +20,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import grpc
-from prometheus_client import Counter, Gauge
+from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import SLOW_REQUEST_S
 from controlplane.base.loop.cancellation import keep_cancellation
-from controlplane.base.plain_metrics import LabeledCounter, PlainHistogram, Series
 from controlplane.transport.error_texts import fitting_text, text_room
 from controlplane.transport.handlers import WrappingInterceptor, kind_of, respond
 from controlplane.transport.tls import caller_of
@@ -78,7 +77,7 @@ def _unary(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Hand
     is_write = path in _ETCD_WRITES
 
     async def handle(request: Any, context: _Context) -> Any:
-        metrics.started.value += 1
+        metrics.started.inc()
         begin_s = clock.monotonic()
         try:
             response = await inner(request, context)
@@ -100,7 +99,7 @@ def _unary(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Hand
 
 def _streaming(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Handler:
     async def handle(request: Any, context: _Context) -> None:
-        metrics.started.value += 1
+        metrics.started.inc()
         begin_s = clock.monotonic()
         try:
             await respond(inner, request, context)
@@ -197,11 +196,9 @@ _CODE_NAMES: Final = (
 )
 
 
-_STARTED: Final = LabeledCounter("grpc_server_started", "RPCs begun on the server.", _LABELS)
-_HANDLED: Final = LabeledCounter(
-    "grpc_server_handled", "RPCs completed on the server, by outcome.", (*_LABELS, "grpc_code")
-)
-_SECONDS: Final = PlainHistogram(
+_STARTED: Final = Counter("grpc_server_started", "RPCs begun on the server.", _LABELS)
+_HANDLED: Final = Counter("grpc_server_handled", "RPCs completed on the server, by outcome.", (*_LABELS, "grpc_code"))
+_SECONDS: Final = Histogram(
     "grpc_server_handling_seconds", "Time from the start of an RPC to its end, as the handler sees it.", _LABELS,
     buckets=_BUCKETS,
 )  # fmt: skip
@@ -215,12 +212,12 @@ class MethodMetrics:
         self.started = _STARTED.labels(*self._labels)
         self._seconds = _SECONDS.labels(*self._labels)
         # Dashboards subtract ended streams from started ones, which needs a series before the first stream ends.
-        self._handled: dict[int, Series] = {0: _HANDLED.labels(*self._labels, _CODE_NAMES[0])}
+        self._handled: dict[int, Counter] = {0: _HANDLED.labels(*self._labels, _CODE_NAMES[0])}
 
     def handled(self, code: int, seconds: float) -> None:
         """Count a finished RPC with its status and duration."""
         if code not in self._handled:
             name = _CODE_NAMES[code] if 0 <= code < len(_CODE_NAMES) else "Unknown"
             self._handled[code] = _HANDLED.labels(*self._labels, name)
-        self._handled[code].value += 1
+        self._handled[code].inc()
         self._seconds.observe(seconds)

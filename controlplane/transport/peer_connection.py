@@ -24,13 +24,12 @@ from prometheus_client import Counter, Histogram
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.formats.encoding import check_record, varint
 from controlplane.base.limits import FRAME_BYTES_MAX, PEER_QUEUE_BYTES_MAX
-from controlplane.base.plain_metrics import LabeledCounter, Series
 from controlplane.base.security.identity import Identity, IdentityError, IdentityKind
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import AppendEntries, Entry, Frame, RaftMessage
 from controlplane.transport.tls import identity_of
 
-SENT_BYTES = LabeledCounter("etcd_network_peer_sent_bytes", "Bytes sent to peers.", ["To"])
-RECEIVED_BYTES = LabeledCounter("etcd_network_peer_received_bytes", "Bytes received from peers.", ["From"])
+SENT_BYTES = Counter("etcd_network_peer_sent_bytes", "Bytes sent to peers.", ["To"])
+RECEIVED_BYTES = Counter("etcd_network_peer_received_bytes", "Bytes received from peers.", ["From"])
 SENT_FAILURES = Counter(
     "etcd_network_peer_sent_failures_total", "Frames not sent: no link, or its queue is full.", ["To"]
 )
@@ -182,7 +181,9 @@ class PeerConnection:
         self.heard_at = 0.0
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         #: Count the bytes of frames. The owner replaces them with a peer's series after the handshake.
-        self.sent_bytes, self.received_bytes = Series(), Series()
+        #: The series for this connection, once its handshake has named the peer.
+        self.sent_bytes: Counter | None = None
+        self.received_bytes: Counter | None = None
         #: Size of the frame that is being processed.
         self.frame_bytes = 0
         #: The name in the certificate that the peer presented, or an empty string without TLS.
@@ -221,7 +222,8 @@ class PeerConnection:
         self._on_open(self)
 
     def data_received(self, data: bytes) -> None:
-        self.received_bytes.value += len(data)
+        if self.received_bytes is not None:
+            self.received_bytes.inc(len(data))
         buffer = self._buffer
         if buffer:
             buffer += data
@@ -275,7 +277,8 @@ class PeerConnection:
         if self._transport.get_write_buffer_size() + len(data) > PEER_QUEUE_BYTES_MAX:
             return 0
         self._transport.write(data)
-        self.sent_bytes.value += len(data)
+        if self.sent_bytes is not None:
+            self.sent_bytes.inc(len(data))
         return len(data)
 
     def close(self) -> None:

@@ -83,8 +83,8 @@ pause containers, system services or the sum of a pod, `id` is not the path of a
 timestamps.
 """,
 }
-_TYPE = re.compile(r"(?:Plain|Labeled)?(Counter|Gauge|Histogram|Unknown)(?:MetricFamily)?")
-_MENTIONS_METRICS = re.compile(r"prometheus_client|plain_metrics")
+_TYPE = re.compile(r"(Counter|Gauge|Histogram|Unknown)(?:MetricFamily)?")
+_MENTIONS_METRICS = re.compile(r"prometheus_client")
 
 
 @dataclass(frozen=True)

@@ -136,7 +136,7 @@ class FlowControl:
         for name, limits in configuration.levels.items():
             level = self.levels[name] = before.get(name) or PriorityLevel(name, limits)
             level.limits = limits
-            metrics.NOMINAL.labels(name).value = 0 if limits.is_exempt else limits.nominal_seats
+            metrics.NOMINAL.labels(name).set(0 if limits.is_exempt else limits.nominal_seats)
         self._forget_classes()
         self._scale_levels()
 
@@ -225,12 +225,12 @@ class FlowControl:
 
     def _scale_levels(self) -> None:
         share = self.capacity.seats / SEATS_MAX
-        metrics.SEATS.value = round(self.capacity.seats)
+        metrics.SEATS.set(round(self.capacity.seats))
         for level in (*self.levels.values(), *self._waiting_levels):
             limits = level.limits
             level.own_seats = math.ceil(limits.nominal_seats * share)
             level.seats_max = min(limits.seats_max, math.ceil(self.capacity.seats))
-            metrics.LIMIT.labels(level.name).value = level.seats_max
+            metrics.LIMIT.labels(level.name).set(level.seats_max)
 
     # -- room ---------------------------------------------------------------------------------------------------------
 
@@ -280,9 +280,9 @@ class FlowControl:
         level.seats += seats
         level.dispatched += 1
         self._seats += seats
-        series.dispatched.value += 1
-        series.executing.value += 1
-        series.seats.value += math.ceil(seats)
+        series.dispatched.inc()
+        series.executing.inc()
+        series.seats.inc(math.ceil(seats))
         series.waited.observe(now_s - ticket.arrived_s)
 
     def _count_bytes(self, flow: Flow, change: int) -> None:
@@ -304,8 +304,8 @@ class FlowControl:
                 flow.large_body_bytes -= ticket.body_bytes
             flow.seats -= seats
             flow.level.seats -= seats
-            flow.metrics.executing.value -= 1
-            flow.metrics.seats.value -= math.ceil(seats)
+            flow.metrics.executing.dec()
+            flow.metrics.seats.dec(math.ceil(seats))
             self._seats -= seats
         if self._waiting_levels and self._turn_s is None:
             self._schedule_turn(self._now_s())
@@ -385,7 +385,7 @@ class FlowControl:
         flow = ticket.request_class.flow
         flow.waiting += sign
         flow.level.waiting += sign
-        flow.metrics.waiting.value += sign
+        flow.metrics.waiting.inc(sign)
         flow.waiting_bytes += sign * ticket.body_bytes
         self._waiting_bytes += sign * ticket.body_bytes
 
@@ -425,7 +425,8 @@ class FlowControl:
         now_s, self._turn_s = self._now_s(), None
         if self.capacity.observe(now_s, now_s - scheduled_s, in_use=self._seats, is_short=self._is_short_of_seats):
             self._scale_levels()
-        metrics.BYTES.value, self._is_short_of_seats = self._bytes, False
+        metrics.BYTES.set(self._bytes)
+        self._is_short_of_seats = False
         if self._waiting_levels and self._gap.lasts(now_s):
             self._schedule_turn(now_s)
             return

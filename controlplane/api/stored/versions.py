@@ -85,9 +85,9 @@ class Stored:
     def encoding(self, encoder: Encoder) -> bytes:
         """The object in a format. The encoder runs only for the first caller."""
         if (known := self.encodings.get(encoder)) is not None:
-            _ENCODING_HITS.value += 1
+            _ENCODING_HITS.inc()
             return known
-        _ENCODING_MISSES.value += 1
+        _ENCODING_MISSES.inc()
         encoded = self.encodings[encoder] = encoder(self.kind, self.message())
         place = id(self.kind), self.key  # the cache must count the added bytes
         if (kept := _NEWEST.peek(place)) is not None and kept.encodings is self.encodings:
@@ -112,17 +112,17 @@ def read(kind: Kind, kv: KeyValue, *, is_newest: bool = True) -> Stored:
     key, revision, value = kv.key, kv.mod_revision, kv.value
     newest = _NEWEST.peek((id(kind), key))
     if newest is not None and newest.mod_revision == revision and newest.value == value != b"":
-        _NEWEST_HITS.value += 1
+        _NEWEST_HITS.inc()
         return newest
     recent = _RECENT.peek((id(kind), key, revision))
     if recent is not None and recent.value == value != b"":
-        _RECENT_HITS.value += 1
+        _RECENT_HITS.inc()
         return recent
     announced = _RECENT.peek((id(kind), key, 0))
     if announced is not None and announced.value == value:
-        _RECENT_HITS.value += 1
+        _RECENT_HITS.inc()
         return _replace(newest, Stored(kind, key, announced.content, revision, announced.value))
-    _NEWEST_MISSES.value += 1
+    _NEWEST_MISSES.inc()
     raw = storage.read(kind, kv)
     stored = Stored(kind, key, _content(value, raw), revision, value)
     if newest is not None and newest.mod_revision == revision and newest.raw == raw:  # it is the answer to the write

@@ -200,8 +200,8 @@ async def test_a_watch_streams_a_line_per_message_and_ends_with_its_client(site:
             await put(site.replica.kv, b"k", b"new")
             event = (await anext(received))["result"]["events"][0]
             assert (event["kv"]["key"], event["kv"]["value"]) == (b64("k"), b64("new"))
-            assert WATCH_STREAMS.count == 1
-        while WATCH_STREAMS.count:  # noqa: ASYNC110 - the server signals no event when it notices the disconnection
+            assert len(WATCH_STREAMS) == 1
+        while WATCH_STREAMS:  # noqa: ASYNC110 - the server signals no event when it notices the disconnection
             await asyncio.sleep(0.01)
 
 
@@ -258,8 +258,8 @@ async def test_closing_a_websocket_ends_its_watch(site: Site) -> None:
     async with site.http.ws_connect(site.url("/v3/watch")) as socket:
         await socket.send_json({"create_request": {"key": b64("k")}})
         await socket.receive_json()
-        assert WATCH_STREAMS.count == 1
-    await eventually(lambda: not WATCH_STREAMS.count, timeout_s=30)
+        assert len(WATCH_STREAMS) == 1
+    await eventually(lambda: not WATCH_STREAMS, timeout_s=30)
 
 
 async def test_a_websocket_needs_a_certificate_too() -> None:

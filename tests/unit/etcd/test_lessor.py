@@ -351,7 +351,7 @@ async def test_an_unknown_lease_or_a_cancelled_caller_does_not_affect_the_other_
     assert (await unknown, await known) == (0, 10)
 
 
-async def test_a_leader_of_an_earlier_release_gets_each_renewal_alone(pair: Pair) -> None:
+async def test_each_renewal_is_sent_alone_after_its_batch_has_failed(pair: Pair) -> None:
     del pair.leader.raft._handlers[KEEP_ALIVE_BATCH_CHANNEL]
     await pair.grant(1, 10)
     await pair.grant(2, 20)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from controlplane.base.byte_limited_cache import HITS, MISSES, ByteLimitedCache, CacheBudget
+from prometheus_client import REGISTRY
+
+from controlplane.base.byte_limited_cache import ByteLimitedCache, CacheBudget
 
 
 def test_the_oldest_entry_is_evicted_first() -> None:
@@ -44,4 +46,5 @@ def test_hits_and_misses_are_counted() -> None:
     kept = ByteLimitedCache[str](10_000, "test_counted", CacheBudget(10_000))
     kept.keep("a", "A", 1)
     assert [kept.get(key) for key in "aab"] == ["A", "A", None]
-    assert (HITS.labels("test_counted").value, MISSES.labels("test_counted").value) == (2, 1)
+    assert REGISTRY.get_sample_value("quarterdeck_cache_hits_total", {"cache": "test_counted"}) == 2
+    assert REGISTRY.get_sample_value("quarterdeck_cache_misses_total", {"cache": "test_counted"}) == 1
