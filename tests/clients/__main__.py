@@ -17,12 +17,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.clients.suites import ROOT, SUITES, prepare, run
+from tests.clients.suites import SUITES, WORK, prepare, run
 
 _RECORD: Final = Path(__file__).with_name("etcd.json")
 #: Some tests of these clients always use etcd's default port.
 _CLIENT_PORT: Final = 2379
-_WORK: Final = ROOT / ".venv" / "clients"
 
 
 @contextmanager
@@ -66,8 +65,7 @@ def main() -> int:
     parser.add_argument("--only", metavar="PACKAGE", help="one client's tests")
     asked = parser.parse_args()
     suites = [suite for suite in SUITES if asked.only in (None, suite.package)]
-    _WORK.mkdir(parents=True, exist_ok=True)
-    python = prepare(_WORK)
+    python = prepare(WORK)
     recorded: dict[str, list[str]] = json.loads(_RECORD.read_text()) if _RECORD.exists() else {}
     behind = 0
     for suite in suites:
@@ -75,7 +73,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as directory:
             start = real_etcd if asked.record else our_cluster
             with start(Path(directory)) as (client, http):
-                results = run(suite, python, _WORK, client=client, http=http)
+                results = run(suite, python, WORK, client=client, http=http)
         passed = sorted(name for name, outcome in results.items() if outcome == "passed")
         if asked.record:
             recorded[suite.package] = passed

@@ -21,6 +21,8 @@ __all__ = ["SUITES", "Suite", "prepare", "run"]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 LOCK: Final = ROOT / "requirements" / "clients.txt"
+#: The folder of the clients' environment and sources.
+WORK: Final = ROOT / ".venv" / "clients"
 #: Much longer than the slowest suite needs, so only hangs reach this limit.
 _SUITE_LIMIT_S: Final = 1_200
 _TEST_LIMIT_S: Final = 180

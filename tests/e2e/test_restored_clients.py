@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -20,7 +21,9 @@ from controlplane.client import EtcdClient, ExpiredError, GrpcClient
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.qd.local_cluster.etcd_restore import save_store
 from controlplane.store.restores import RESTORED_TEXT, RESTORES_KEY
+from tests.clients import suites
 from tests.e2e.support import PATIENCE_S, Qd, cluster_up, wait_until
+from tests.go_programs import built
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -79,6 +82,72 @@ async def test_each_api_names_and_counts_the_restores(tmp_path: Path, store: str
                 qd.ok("local", "down")
             qd.ok("snapshot", "restore", "saved", "--yes", "--force")
             await assert_told(qd, count, seen)
+
+
+def set_value(qd: Qd, name: str, value: str) -> None:
+    metadata = {"name": name, "labels": {"test": "restore"}}
+    manifest = qd.folder / "map.json"
+    manifest.write_text(
+        json.dumps({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"value": value}})
+    )
+    qd.ok("apply", "-f", str(manifest))
+
+
+@pytest.mark.long
+@pytest.mark.needs("go", "golang-go")
+def test_an_informer_of_client_go_follows_a_restore_and_its_watch_names_the_cause(tmp_path: Path) -> None:
+    program = built("restored_informer", tmp_path)
+    output = tmp_path / "output"
+
+    def wait_for_cache(content: str) -> None:
+        def shown() -> list[str]:
+            return [line for line in output.read_text().splitlines() if line.startswith("cache")]
+
+        wait_until(lambda: shown()[-1:] == [f"cache {content}"], PATIENCE_S)
+
+    with cluster_up(tmp_path, "--nodes", "0", "--port-base", str(PORT_BASE)) as qd:
+        set_value(qd, "changed", "old")
+        set_value(qd, "deleted", "old")
+        qd.ok("snapshot", "save", "saved")
+        command = [program, qd.root / "kubeconfig"]
+        with output.open("w") as file, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file):
+            set_value(qd, "changed", "new")
+            set_value(qd, "created", "new")
+            qd.ok("delete", "configmap", "deleted")
+            wait_for_cache("changed=new created=new")
+            qd.ok("snapshot", "restore", "saved", "--yes")
+            wait_for_cache("changed=old deleted=old")
+            set_value(qd, "later", "new")
+            wait_for_cache("changed=old deleted=old later=new")
+    assert "ended true true" in output.read_text().splitlines()
+
+
+@pytest.mark.long
+async def test_patroni_accepts_no_former_value_from_a_replica_that_has_missed_an_election(tmp_path: Path) -> None:
+    """Regression: a replica answered with its newest term while it still applied the entries of the term before."""
+    python = suites.prepare(suites.WORK)
+    with cluster_up(tmp_path, "--nodes", "0", "--no-tls", "--port-base", str(PORT_BASE)) as qd:
+        members = qd.members()
+        first = await members.leader()
+        behind, second = (name for name in members.endpoints if name != first)
+        async with EtcdClient([members.endpoints[behind]]) as etcd:
+            await etcd.put(b"leader", b"former")
+        members.signal(behind, signal.SIGSTOP)
+        async with EtcdClient([members.endpoints[first]]) as etcd:
+            for _ in range(100):
+                await etcd.put(b"backlog", os.urandom(200_000))
+            await etcd.put(b"leader", b"present")
+        qd.ok("--endpoints", members.endpoints[first], "leader", "move", second)
+        http = {replica.name: replica.metrics for replica in members.cluster.spec.replicas}
+        script = Path(suites.__file__).with_name("patroni_reader.py")
+        reader = await asyncio.create_subprocess_exec(
+            python, "-I", script, "leader", "present", http[second], http[behind], stdout=subprocess.PIPE
+        )
+        assert await reader.stdout.readline() == b"ready\n"
+        members.signal(behind, signal.SIGCONT)
+        answers = (await reader.communicate())[0].decode().split()
+    assert answers[-1] == "present"
+    assert set(answers[:-1]) == {"refused"}
 
 
 class Patroni:

@@ -1,0 +1,30 @@
+"""Reads a key with Patroni's own client, which refuses a member whose term is older than one that it has seen.
+
+Usage: python patroni_reader.py KEY LAST-VALUE CURRENT-MEMBER OTHER-MEMBER
+
+The program learns the term from the current member, and prints "ready". Then it asks the other member until that
+answers with the last value. It prints each value that Patroni accepted, and "refused" for each other answer.
+"""
+
+import base64
+import logging
+import sys
+
+import etcd
+from patroni.dcs.etcd import DnsCachingResolver
+from patroni.dcs.etcd3 import Etcd3Client
+
+key, last, current, other = sys.argv[1:]
+logging.disable()
+settings = {"hosts": [f"http://{current}"], "use_proxies": True, "protocol": "http", "retry_timeout": 30}
+client = Etcd3Client(settings, DnsCachingResolver())
+client.range(key)
+print("ready", flush=True)
+value = None
+while value != last:
+    client.set_base_uri(f"http://{other}")
+    try:
+        value = base64.b64decode(client.range(key)["kvs"][0]["value"]).decode()
+        print(value)
+    except etcd.EtcdException:
+        print("refused")
