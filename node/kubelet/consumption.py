@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,7 +17,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.files.directories import disk_bytes, mounted_devices
+from controlplane.base.files.directories import disk_bytes
+from controlplane.base.host.mount_table import read_mounts
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.pod_worker import PodWorker
 from node.layout import Layout
@@ -35,7 +35,6 @@ __all__ = ["Consumption", "StateDisk", "has_ended", "layers_of", "shared_volumes
 _HOST_FILES_MAX: Final = 200_000
 #: At most this many descriptors of a process are examined.
 _DESCRIPTORS_MAX: Final = 1_024
-_LAYER: Final = re.compile(r"^\S+ \S+ \S+ \S+ / .* - overlay .*\bupperdir=([^,\s]+)", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +166,7 @@ class StateDisk:
     def __init__(self, state_dir: Path, *, counts_files: bool = False) -> None:
         self._state_dir = os.path.realpath(state_dir)
         self._counts_files = counts_files
-        self._devices = mounted_devices()
+        self._devices = {mount.mount_point: mount.device for mount in read_mounts()}
         self._device = self._device_of(self._state_dir)
 
     def _device_of(self, path: str) -> str:
@@ -230,4 +229,6 @@ def layers_of(pids: Iterable[int]) -> Iterator[str]:
     """Yield the writable layers of the containers that these processes belong to."""
     for pid in pids:
         with suppress(OSError):  # the container has ended
-            yield from _LAYER.findall(Path(f"/proc/{pid}/mountinfo").read_text(errors="replace"))
+            for mount in read_mounts(Path(f"/proc/{pid}")):
+                if mount.mount_point == "/" and mount.file_system == "overlay":
+                    yield from (one.removeprefix("upperdir=") for one in mount.options if one.startswith("upperdir="))

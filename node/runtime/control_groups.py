@@ -25,6 +25,7 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from controlplane.base.host.mount_table import MountEntry, read_mounts
 from node.runtime.keeper import oom_kills
 
 __all__ = [
@@ -73,7 +74,7 @@ class ControlGroups:
         In a service, it starts the scope for pods.
         """
         try:
-            for unified, mount, root in hierarchies((proc / "mountinfo").read_text(), controller):
+            for unified, mount, root in hierarchies(read_mounts(proc), controller):
                 own = _own_path((proc / "cgroup").read_text(), controller, unified=unified)
                 if own is None:
                     continue
@@ -232,7 +233,7 @@ class ControlGroups:
 def own_groups(controller: str, proc: Path = Path("/proc/self")) -> list[Path]:
     """Return the group of this process and the visible groups above it. Empty if there are none."""
     with contextlib.suppress(OSError):
-        for unified, mount, root in hierarchies((proc / "mountinfo").read_text(), controller):
+        for unified, mount, root in hierarchies(read_mounts(proc), controller):
             if (own := _own_path((proc / "cgroup").read_text(), controller, unified=unified)) is not None:
                 inside = Path(os.path.relpath(own, root))
                 return [mount / one for one in (inside, *inside.parents)]
@@ -273,15 +274,14 @@ def join(group: Path, pid: int) -> None:
             (group / "cgroup.procs").write_text(str(member))
 
 
-def hierarchies(mountinfo: str, controller: str) -> Iterator[tuple[bool, Path, str]]:
+def hierarchies(mounts: Iterable[MountEntry], controller: str) -> Iterator[tuple[bool, Path, str]]:
     """Yield the mounted hierarchies that may have a controller: whether it has version 2, its mount point, and the
     group that is mounted there. Version 1 comes first, because it has the controllers if both are mounted."""
     found = []
-    for line in mountinfo.splitlines():
-        left, _, right = line.partition(" - ")
-        place, kind = left.split(), right.split()
-        if kind[0] == "cgroup2" or (kind[0] == "cgroup" and controller in kind[2].split(",")):
-            found.append((kind[0] == "cgroup2", Path(place[4]), place[3]))
+    for mount in mounts:
+        unified = mount.file_system == "cgroup2"
+        if unified or (mount.file_system == "cgroup" and controller in mount.options):
+            found.append((unified, Path(mount.mount_point), mount.root))
     yield from sorted(found)
 
 

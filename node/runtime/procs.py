@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.base.host import kernel
+from controlplane.base.host.mount_table import read_mounts
 
 __all__ = [
     "COMMAND_MARKER",
@@ -316,7 +317,7 @@ def kill_marked(ids: frozenset[str], marker: str = MARKER, *, waits: bool = True
         if marker != MARKER or any(entry.startswith(prefix) for entry in environment):
             return not wanted.isdisjoint(environment)
         has_mounts = os.stat(f"/proc/{pid}/ns/mnt").st_ino != own  # the list of mounts is slow to read
-        return has_mounts and not wanted.isdisjoint(Path(f"/proc/{pid}/mountinfo").read_bytes().split(b" "))
+        return has_mounts and any(os.fsencode(mount.source) in wanted for mount in read_mounts(Path(f"/proc/{pid}")))
 
     return _kill_each(is_marked, waits=waits)
 

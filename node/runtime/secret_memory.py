@@ -14,6 +14,7 @@ from typing import Final
 
 from controlplane.base.files.directories import remove_tree, unmount_below
 from controlplane.base.files.memory_links import can_link_to_memory, leads_to_memory, link_to_memory
+from controlplane.base.host.mount_table import read_mounts
 from node.runtime.helper import linux
 
 __all__ = ["SecretMemory", "can_mount_memory", "has_mounts_of", "is_in_memory", "is_lost"]
@@ -70,9 +71,9 @@ def is_lost(directory: Path) -> bool:
 
 def has_mounts_of(pod_directory: Path) -> bool:
     """Return whether any process has mounted files of a pod, as each of its containers does. This reads much."""
-    part = os.fsencode(f"/{pod_directory.name}/")
-    for table in Path("/proc").glob("[0-9]*/mountinfo"):
+    part = f"/{pod_directory.name}/"
+    for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has ended
-            if any(part in line.split(b" ")[3] for line in table.read_bytes().splitlines()):
+            if any(part in mount.root for mount in read_mounts(process)):
                 return True
     return False

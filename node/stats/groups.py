@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.host.mount_table import read_mounts
 from node.runtime.control_groups import hierarchies
 
 __all__ = ["CpuLimit", "DeviceIo", "GroupReader", "Memory", "lines_of", "numbers_in"]
@@ -81,11 +82,14 @@ class GroupReader:
 
     def __init__(self, proc: Path) -> None:
         self._proc = proc
-        mountinfo = _text_of(f"{proc}/self/mountinfo")
+        try:
+            mounts = read_mounts(proc / "self")
+        except OSError:  # the system is not Linux, so it has no groups
+            mounts = []
         self._mounts = {
             "" if unified else controller: (mount, root)
             for controller in _CONTROLLERS
-            for unified, mount, root in hierarchies(mountinfo, controller)
+            for unified, mount, root in hierarchies(mounts, controller)
         }
 
     def groups_of(self, container_id: str, pid: int) -> dict[str, str]:

@@ -14,9 +14,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from controlplane.base.files.directories import remove_tree
+from controlplane.base.files.memory_links import can_link_to_memory
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
 from node.storage.memory_volumes import is_in_memory
@@ -29,9 +28,7 @@ _PREFIX: Final = "quarterdeck-volume-"
 
 def has_shared_memory() -> bool:
     """Return whether this agent can keep volumes in ``/dev/shm``. Root mounts volumes instead."""
-    if os.geteuid() == 0 or not os.access(_SHM, os.W_OK):
-        return False
-    return any((one.mountpoint, one.fstype) == (str(_SHM), "tmpfs") for one in psutil.disk_partitions(all=True))
+    return os.geteuid() != 0 and can_link_to_memory()
 
 
 def make_in_shared_memory(layout: Layout, pod: Pod) -> None:

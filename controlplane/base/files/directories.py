@@ -10,7 +10,6 @@ import contextlib
 import ctypes
 import errno
 import os
-import re
 import stat
 import subprocess
 import tempfile
@@ -20,13 +19,13 @@ from pathlib import Path, PurePath
 
 from controlplane.base.files import memory_links
 from controlplane.base.host import subordinate_ids
+from controlplane.base.host.mount_table import read_mounts
 
 __all__ = [
     "disk_bytes",
     "files_below",
     "is_mounted",
     "make_directory",
-    "mounted_devices",
     "put_link",
     "remove_tree",
     "socket_address",
@@ -34,7 +33,6 @@ __all__ = [
 ]
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-_ESCAPED = re.compile(rb"\\([0-7]{3})")
 #: MNT_DETACH and UMOUNT_NOFOLLOW: processes that use the mount can continue to do so, and links are not followed.
 _DETACH = 2 | 8
 
@@ -115,7 +113,7 @@ def remove_tree(directory: Path) -> None:
             removed, because the mount could show any other directory.
     """
     for place in _mounted(directory):
-        raise OSError(errno.EBUSY, "a file system is mounted there; unmount it first", os.fsdecode(place))
+        raise OSError(errno.EBUSY, "a file system is mounted there; unmount it first", place)
     try:
         _remove_usual(directory)
     except FileNotFoundError:
@@ -207,9 +205,9 @@ def unmount_below(directory: Path) -> None:
     memory_links.free_below(directory)
     libc = ctypes.CDLL(None, use_errno=True)
     for place in reversed(_mounted(directory)):  # in reverse order, because a mount may be on top of an earlier one
-        number = ctypes.get_errno() if libc.umount2(place, _DETACH) != 0 else 0
+        number = ctypes.get_errno() if libc.umount2(os.fsencode(place), _DETACH) != 0 else 0
         if number not in (0, errno.EINVAL, errno.ENOENT):  # the mount may have disappeared
-            raise OSError(number, os.strerror(number), os.fsdecode(place))
+            raise OSError(number, os.strerror(number), place)
 
 
 @contextmanager
@@ -224,28 +222,17 @@ def socket_address(path: Path) -> Iterator[str]:
 
 def is_mounted(directory: Path) -> bool:
     """Whether a file system is mounted on a directory. It is not accessed, because its server may not answer."""
-    place = os.fsencode(os.path.join(os.path.realpath(directory.parent), directory.name))
+    place = os.path.join(os.path.realpath(directory.parent), directory.name)
     return place in _mounted(directory.parent)
 
 
-def mounted_devices() -> dict[str, str]:
-    """Return the device of each mount point, as MAJOR:MINOR. No file system is accessed."""
-    lines = (line.split(b" ") for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
-    return {os.fsdecode(_unescaped(fields[4])): fields[2].decode() for fields in lines}
-
-
-def _unescaped(place: bytes) -> bytes:
-    return _ESCAPED.sub(lambda code: bytes([int(code[1], 8)]), place)
-
-
-def _mounted(directory: Path) -> list[bytes]:
+def _mounted(directory: Path) -> list[str]:
     """Return the mount points on or below a directory, in the order in which they were mounted."""
-    top = os.fsencode(os.path.realpath(directory))
+    top = os.path.realpath(directory)
     try:
-        lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-        places = [_unescaped(line.split(b" ")[4]) for line in lines]
+        places = [mount.mount_point for mount in read_mounts()]
     except FileNotFoundError:  # the system is not Linux
         import psutil  # a slow import
 
-        places = [os.fsencode(one.mountpoint) for one in psutil.disk_partitions(all=True)]
-    return [place for place in places if place == top or place.startswith(top + b"/")]
+        places = [one.mountpoint for one in psutil.disk_partitions(all=True)]
+    return [place for place in places if place == top or place.startswith(f"{top}/")]

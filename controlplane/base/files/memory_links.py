@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.host.mount_table import read_mounts
+
 __all__ = ["can_link_to_memory", "free_below", "leads_to_memory", "link_to_memory"]
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108 - only folders that this user owns are used
@@ -23,8 +25,7 @@ def can_link_to_memory() -> bool:
     """Return whether this machine has a file system in memory to which this user can write."""
     if not os.access(_MEMORY, os.W_OK):
         return False
-    mounts = (line.split() for line in Path("/proc/self/mounts").read_bytes().splitlines())
-    return any(place == bytes(_MEMORY) and kind == b"tmpfs" for _, place, kind, *_ in mounts)
+    return any(mount.mount_point == str(_MEMORY) and mount.file_system == "tmpfs" for mount in read_mounts())
 
 
 def link_to_memory(link: Path) -> None:

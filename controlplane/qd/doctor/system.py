@@ -16,6 +16,7 @@ import psutil
 from controlplane.base.agent_state.kubelet_files import KUBELET_LOGS, default_pod_logs
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.host import subordinate_ids
+from controlplane.base.host.mount_table import MountEntry, read_mounts
 from controlplane.base.host.user_namespaces import find_obstacle
 from controlplane.base.limits import MIB
 from controlplane.network.commands import NetworkError
@@ -100,14 +101,17 @@ def pod_logs(role: MachineRole, host: Host) -> CheckReport:
 
 def kernel_control_groups(role: MachineRole, host: Host) -> CheckReport:
     """Check that the kernel can limit the memory and the processor time of containers."""
-    mounts = [line.split() for line in host.read("/proc/self/mounts").splitlines()]
-    hierarchies = [(kind, place, options.split(",")) for _, place, kind, options, *_ in mounts if "cgroup" in kind]
-    found: dict[str, tuple[str, list[str]]] = {}
-    for kind, place, options in hierarchies:
-        controllers = host.read(f"{place}/cgroup.controllers").split() if kind == "cgroup2" else options
-        found |= {name: (kind, options) for name in _CONTROLLERS if name in controllers}
     if not host.is_root:
         return CheckReport("only root uses them; the agent measures memory itself, and does not limit processor time")
+    try:
+        hierarchies = [mount for mount in read_mounts(host.files / "proc/self") if "cgroup" in mount.file_system]
+    except FileNotFoundError:  # the system is not Linux
+        hierarchies = []
+    found: dict[str, MountEntry] = {}
+    for mount in hierarchies:
+        unified = mount.file_system == "cgroup2"
+        controllers = host.read(f"{mount.mount_point}/cgroup.controllers").split() if unified else mount.options
+        found |= {name: mount for name in _CONTROLLERS if name in controllers}
     if not hierarchies:
         what = "none are mounted, so the processor time of containers is not limited"
         return CheckReport.bad(what, "sudo mount -t cgroup2 none /sys/fs/cgroup")
@@ -119,10 +123,10 @@ def kernel_control_groups(role: MachineRole, host: Host) -> CheckReport:
             else f"add `{words}` to the kernel's command line in /etc/default/grub, then: sudo update-grub; sudo reboot"
         )
         return CheckReport.bad(f"the kernel does not limit {' and '.join(missing)} for containers", fix)
-    if any("ro" in options for _, options in found.values()):
+    if any("ro" in mount.options for mount in found.values()):
         what = "they are read-only, so the processor time of containers is not limited"
         return CheckReport.bad(what, "start this container with `docker run --privileged`")
-    return CheckReport(f"version {2 if found['memory'][0] == 'cgroup2' else 1}, with memory and cpu")
+    return CheckReport(f"version {2 if found['memory'].file_system == 'cgroup2' else 1}, with memory and cpu")
 
 
 def control_groups(role: MachineRole, host: Host) -> CheckReport:

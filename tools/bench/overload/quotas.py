@@ -15,6 +15,7 @@ from typing import Final
 import psutil
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.host.mount_table import read_mounts
 from node.runtime.control_groups import hierarchies
 
 __all__ = ["CORES_MIN", "Quotas", "quotas"]
@@ -79,7 +80,7 @@ def quotas(names: Iterable[str]) -> Iterator[Quotas]:
     Raises:
         ConfigError: this process cannot create control groups.
     """
-    unified, mount, _ = next(hierarchies(Path("/proc/self/mountinfo").read_text(), "cpu"), (False, None, ""))
+    unified, mount, _ = next(hierarchies(read_mounts(), "cpu"), (False, None, ""))
     if mount is None:
         raise ConfigError("this machine has no control groups, which limit the processor time of the replicas")
     try:

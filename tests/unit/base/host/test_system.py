@@ -4,7 +4,6 @@ import errno
 import os
 import resource
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
@@ -12,6 +11,7 @@ import pytest
 
 from controlplane.base.files import directories, preallocation
 from controlplane.base.host import system
+from controlplane.base.host.mount_table import read_mounts
 from controlplane.base.processes import process
 from controlplane.base.processes.programs import run_program
 from controlplane.raft import disk
@@ -77,7 +77,7 @@ async def test_a_program_runs_without_files_in_memory(monkeypatch):
 
 def test_a_tree_with_a_mount_is_not_removed_without_proc(tmp_path, monkeypatch):
     (tmp_path / "mounted").mkdir()
-    monkeypatch.setattr(directories, "Path", lambda path: Path(tmp_path, "missing", path.lstrip("/")))
+    monkeypatch.setattr(directories, "read_mounts", lambda: read_mounts(tmp_path / "missing"))
     monkeypatch.setattr(psutil, "disk_partitions", lambda **_: [SimpleNamespace(mountpoint=str(tmp_path / "mounted"))])
     with pytest.raises(OSError, match="a file system is mounted there"):
         directories.remove_tree(tmp_path)

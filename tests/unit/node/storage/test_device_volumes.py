@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.files.directories import mounted_devices, remove_tree, unmount_below
+from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.host.mount_table import read_mounts
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.qd.machine.uninstall import delete_data
 from node.kubelet.container_config import ContainerConfigs
@@ -85,7 +86,7 @@ async def test_pods_share_a_device_until_the_last_one_is_removed(disk: Disk) -> 
     assert (second.source / "file").stat().st_gid == 1234
     assert os.statvfs(second.source).f_flag & (flags := os.ST_NOEXEC | os.ST_NODEV | os.ST_NOSUID) == flags
     await release_devices(disk.layout, "b")
-    assert not any(place.startswith(str(disk.layout.root)) for place in mounted_devices())
+    assert not any(mount.mount_point.startswith(str(disk.layout.root)) for mount in read_mounts())
 
 
 @pytest.mark.parametrize("interrupt", [unmount_below, delete_data], ids=["reboot", "uninstall"])

@@ -96,18 +96,21 @@ def test_missing_subordinate_ids_get_a_package_or_a_free_range(tmp_path: Path, m
         ]
 
 
+UNIFIED = "1 1 0:1 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw"
+
+
 @pytest.mark.parametrize(
     ("mounts", "controllers", "fix"),
     [
-        ("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0", "cpu memory pids", None),
-        ("c /a cgroup rw,memory 0 0\nc /b cgroup rw,cpu,cpuacct 0 0\nc /sys/fs/cgroup cgroup2 rw 0 0", "", None),
-        ("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0", "cpu pids", "cgroup_enable=memory"),
-        ("cgroup2 /sys/fs/cgroup cgroup2 ro 0 0", "cpu memory", "--privileged"),
-        ("proc /proc proc rw 0 0", "", "mount -t cgroup2"),
+        (UNIFIED, "cpu memory pids", None),
+        (f"1 1 0:1 / /a rw - cgroup c rw,memory\n1 1 0:1 / /b rw - cgroup c rw,cpu,cpuacct\n{UNIFIED}", "", None),
+        (UNIFIED, "cpu pids", "cgroup_enable=memory"),
+        (UNIFIED.replace("rw -", "ro -"), "cpu memory", "--privileged"),
+        ("1 1 0:1 / /proc rw - proc proc rw", "", "mount -t cgroup2"),
     ],
 )
 def test_control_groups(tmp_path: Path, mounts: str, controllers: str, fix: str | None) -> None:
-    machine = host(tmp_path, {"proc/self/mounts": mounts, "sys/fs/cgroup/cgroup.controllers": controllers})
+    machine = host(tmp_path, {"proc/self/mountinfo": mounts, "sys/fs/cgroup/cgroup.controllers": controllers})
     found = fixes(system.kernel_control_groups(MachineRole(tmp_path), machine))
     assert [fix in one for one in found] == ([True] if fix else [])
 
@@ -116,7 +119,7 @@ def test_control_groups(tmp_path: Path, mounts: str, controllers: str, fix: str 
 def test_a_running_agent_without_a_control_group_is_a_defect(tmp_path: Path, group: str) -> None:
     """Regression: the kernel had control groups, so the doctor was content, but CPU limits had no effect."""
     files = {
-        "proc/self/mounts": "cgroup2 /sys/fs/cgroup cgroup2 rw 0 0",
+        "proc/self/mountinfo": UNIFIED,
         "sys/fs/cgroup/cgroup.controllers": "cpu memory",
         f"{group.lstrip('/') or 'elsewhere'}/cpu.max": "max 100000",
     }
