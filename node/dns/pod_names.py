@@ -13,18 +13,16 @@ resolvers at once, and accepts the first answer, even if it says that the name d
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import os
 import platform
 import re
-import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.host.inotify import OPEN, Inotify
 from controlplane.base.host.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.dns.cluster_names import DOMAIN
@@ -48,7 +46,6 @@ log = logging.getLogger("quarterdeck.dns")
 #: The C library ignores further resolvers.
 _NAMESERVERS_MAX: Final = 3
 _FILE_BYTES_MAX: Final = 1 << 20
-_IN_OPEN: Final = 0x20
 _HOSTNAME_MAX: Final = 63
 #: The kernel's limit for a host name.
 _FQDN_MAX: Final = 64
@@ -246,9 +243,9 @@ class PodNames:
         self._warned = False
         #: Whether ``hosts`` files of pods may contain Services. At first, files of an earlier agent may.
         self._listed = True
-        #: The pods whose ``hosts`` files a fault has emptied, each with its inotify watch, and the inotify instance.
-        self._hidden: dict[str, int] = {}
-        self._inotify = -1
+        #: The pods whose ``hosts`` files a fault has emptied, each with the file's watch if it has one.
+        self._hidden: dict[str, int | None] = {}
+        self._inotify: Inotify | None = None
 
     def make(self, pod: Pod, ip: str, volumes: Sequence[Mount], *, has_image: bool = False) -> list[Mount]:
         """Write the files, and return their mounts. ``volumes`` are the mounts of the container. Raises OSError."""
@@ -284,25 +281,30 @@ class PodNames:
     def hide_services(self, pods: Sequence[tuple[Pod, str]], uids: Collection[str]) -> list[str]:
         """Keep the Services out of the ``hosts`` files of exactly the pods with these UIDs, as a failure of DNS for
         pods without a DNS server. Return those that have read their file since the last call."""
-        libc, events = ctypes.CDLL(None), b""
-        if uids and self._inotify < 0:
-            self._inotify = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-        with suppress(OSError):  # there is no event, or no instance
-            events = os.read(self._inotify, _FILE_BYTES_MAX)
-        opened = {watch for watch, *_ in struct.iter_unpack("iIII", events)}
-        before, self._hidden = self._hidden, {uid: watch for uid, watch in self._hidden.items() if uid in uids}
+        opened = self._inotify.read_watches() if self._inotify else set()
+        shown = self._hidden.keys() - uids
         for pod, ip in pods:
             uid, path = pod.metadata.uid, self._layout.etc(pod.metadata.uid) / "hosts"
-            if uid in uids and uid not in before and path.exists() and not self._reached(pod):
-                self._hidden[uid] = -1
+            if uid in uids and uid not in self._hidden and path.exists() and not self._reached(pod):
+                self._hidden[uid] = None
                 _write(path, self._hosts(pod, ip).encode(errors="replace"))
-                self._hidden[uid] = libc.inotify_add_watch(self._inotify, os.fsencode(path), _IN_OPEN)
-        for uid in (shown := before.keys() - uids):
-            libc.inotify_rm_watch(self._inotify, before[uid])
+                self._hidden[uid] = self._watch_readers(path)
+        for uid in shown:
+            watch = self._hidden.pop(uid)
+            if self._inotify and watch is not None:
+                self._inotify.remove_watch(watch)
         if shown:
             self._listed = True
             self.follow(pods)
         return [uid for uid, watch in self._hidden.items() if watch in opened]
+
+    def _watch_readers(self, path: Path) -> int | None:
+        try:
+            self._inotify = self._inotify or Inotify()
+            return self._inotify.add_watch(path, OPEN)
+        except OSError as error:  # the fault still works, but its lookups are not counted
+            log.warning("event=hosts_not_watched path=%s why=%r", path, str(error))
+            return None
 
     def _hosts(self, pod: Pod, ip: str) -> str:
         spec = pod.spec

@@ -13,7 +13,7 @@ import signal
 import struct
 from typing import Final
 
-__all__ = ["memfd_create", "pidfd_exit_status", "pidfd_open", "pidfd_send_signal"]
+__all__ = ["checked", "memfd_create", "pidfd_exit_status", "pidfd_open", "pidfd_send_signal"]
 
 _SEND_SIGNAL: Final = 424
 _OPEN: Final = 434
@@ -27,14 +27,14 @@ def memfd_create(name: str) -> int:
     """Create a file in memory. Return its descriptor, which is closed on exec."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
-    return _checked(_library().memfd_create(name.encode(), _CLOSE_ON_EXEC))
+    return checked(_library().memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor of a process. Raises ProcessLookupError: the process does not exist."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _checked(_library().syscall(_OPEN, pid, 0))  # the descriptor is closed on exec
+    return checked(_library().syscall(_OPEN, pid, 0))  # the descriptor is closed on exec
 
 
 def pidfd_send_signal(descriptor: int, signum: int) -> None:
@@ -43,7 +43,7 @@ def pidfd_send_signal(descriptor: int, signum: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(descriptor, signum)
     else:
-        _checked(_library().syscall(_SEND_SIGNAL, descriptor, int(signum), None, 0))
+        checked(_library().syscall(_SEND_SIGNAL, descriptor, int(signum), None, 0))
 
 
 def pidfd_exit_status(descriptor: int) -> int | None:
@@ -69,7 +69,8 @@ def _library() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _checked(answer: int) -> int:
+def checked(answer: int) -> int:
+    """Return the result of a C function that was loaded with ``use_errno``. Raises OSError if it is negative."""
     if answer < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
