@@ -67,9 +67,7 @@ class TableGuard:
 
 def _generation() -> bytes:
     """Return a value that changes with each transaction in any table."""
-    with netlink.open_socket(netlink.NETFILTER) as sock:
-        netlink.send(sock, _GET_GENERATION, netlink.IPV4)
-        return next(netlink.answers(sock))[: len(netlink.IPV4) + 8]  # the first attribute
+    return netlink.ask(netlink.NETFILTER, _GET_GENERATION, netlink.IPV4)[: len(netlink.IPV4) + 8]  # the first attribute
 
 
 def _size_of(kind: int, body: bytes) -> int:

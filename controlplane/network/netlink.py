@@ -1,4 +1,7 @@
-"""Requests to the kernel over netlink, for work that is too frequent to start ``ip`` or ``nft``. They raise OSError."""
+"""Requests to the kernel over netlink, for work that is too frequent to start ``ip`` or ``nft``. They raise OSError.
+
+The network helpers of pods import this module, so it uses only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +11,20 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
-__all__ = ["DUMP", "IPV4", "NETFILTER", "ROUTE", "answers", "attribute", "open_socket", "replace_address", "send"]
+__all__ = [
+    "ACKNOWLEDGE", "CREATE", "DUMP", "IPV4", "NETFILTER", "ROUTE", "SOCK_DIAG", "SOCK_DIAG_BY_FAMILY", "answers", "ask",
+    "attribute", "open_socket", "replace_address", "send",
+]  # fmt: skip
 
-ROUTE, NETFILTER = 0, 12
+ROUTE, SOCK_DIAG, NETFILTER = 0, 4, 12
+#: The request of sock_diag(7).
+SOCK_DIAG_BY_FAMILY: Final = 20
+ACKNOWLEDGE: Final = 0x4
+CREATE: Final = 0x400
 DUMP: Final = 0x300
 #: The beginning of a request to netfilter: the address family, the version and the resource ID.
 IPV4: Final = struct.pack("=BBH", socket.AF_INET, 0, 0)
-_REQUEST, _ACKNOWLEDGE, _REPLACE, _CREATE = 0x1, 0x4, 0x100, 0x400
+_REQUEST, _REPLACE = 0x1, 0x100
 _ERROR, _DONE, _NEW_ADDRESS = 2, 3, 20
 _LOCAL, _LIFETIMES = 2, 6
 _HEADER: Final = struct.Struct("=IHHII")
@@ -50,11 +60,16 @@ def answers(sock: socket.socket) -> Iterator[bytes]:
             yield body
 
 
+def ask(protocol: int, kind: int, body: bytes, flags: int = 0) -> bytes:
+    """Send one request on a new socket. Return the body of its first answer, which is empty for an acknowledgement."""
+    with open_socket(protocol) as sock:
+        send(sock, kind, body, flags)
+        return next(answers(sock), b"")
+
+
 def replace_address(device: str, ip: str, lifetime_s: int) -> None:
     """Add a single address with a lifetime to an interface, or renew it."""
     body = struct.pack("=BBBBI", socket.AF_INET, 32, 0, 0, socket.if_nametoindex(device))
     body += attribute(_LOCAL, socket.inet_aton(ip))
     body += attribute(_LIFETIMES, struct.pack("=4I", lifetime_s, lifetime_s, 0, 0))
-    with open_socket(ROUTE) as sock:
-        send(sock, _NEW_ADDRESS, body, _ACKNOWLEDGE | _REPLACE | _CREATE)
-        list(answers(sock))
+    ask(ROUTE, _NEW_ADDRESS, body, ACKNOWLEDGE | _REPLACE | CREATE)

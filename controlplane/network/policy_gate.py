@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from controlplane.network import netlink
 from controlplane.network.allowances import EGRESS, INGRESS, AddressRange, Isolation, NetworkFlow, number_of
 
 __all__ = [
@@ -36,7 +37,8 @@ FOLDER_VARIABLE: Final = "QUARTERDECK_POLICY_FOLDER"
 AGENT_SOURCE: Final = "127.0.74.9"
 _NO_RANGE: Final = (1, 0)
 _BIND_ADDRESS_NO_PORT: Final = 24
-_NEWROUTE, _GETROUTE, _DESTINATION, _LOCAL = 24, 26, 1, 2
+#: See rtnetlink(7): the request, its attribute, and the type of a local route with its position in the answer.
+_GETROUTE, _DESTINATION, _LOCAL, _TYPE_AT = 26, 1, 2, 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,11 +193,13 @@ def is_local(ip: str) -> bool:
     """Return whether the kernel delivers the packets for an address to this host's own programs."""
     if ip.startswith("127."):
         return True
-    request = struct.pack("=BB10xHH4s", socket.AF_INET, 32, 8, _DESTINATION, socket.inet_aton(ip))
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as link:
-        link.send(struct.pack("=IHHII", 16 + len(request), _GETROUTE, 1, 1, 0) + request)
-        answer = link.recv(4096)
-    return struct.unpack_from("=4xH17xB", answer) == (_NEWROUTE, _LOCAL)
+    request = struct.pack("=BB10x", socket.AF_INET, 32) + netlink.attribute(_DESTINATION, socket.inet_aton(ip))
+    with netlink.open_socket(netlink.ROUTE) as link:
+        netlink.send(link, _GETROUTE, request)
+        try:
+            return next(netlink.answers(link))[_TYPE_AT] == _LOCAL
+        except OSError:  # the address has no route
+            return False
 
 
 def _allows(nodes: Sequence[NodePolicies], flow: NetworkFlow) -> bool:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.network import netlink
 from node.faults.orders import CallerPod
 from node.layout import read_json
 from node.proxy.balancer import Endpoint
@@ -20,8 +21,7 @@ from node.runtime import procs
 
 __all__ = ["Callers"]
 
-_NETLINK_SOCK_DIAG, _BY_FAMILY, _REQUEST = 4, 20, 1
-_INODE_OFFSET: Final = 84
+_INODE_OFFSET: Final = 68
 #: The assumed age of the processes that exist at the first check.
 _SETTLED_S: Final = 3.0
 
@@ -77,11 +77,13 @@ def _inode(client: Endpoint, server: Endpoint, protocol: int) -> int:
     near, far = (client, server) if protocol == socket.IPPROTO_TCP else (server, client)
     ends = struct.pack("!HH16s16s", near[1], far[1], socket.inet_aton(near[0]), socket.inet_aton(far[0]))
     body = struct.pack("=BBxxi36sIq", socket.AF_INET, protocol, -1, ends, 0, -1)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
-        link.send(struct.pack("=IHHII", 16 + len(body), _BY_FAMILY, _REQUEST, 1, 0) + body)
-        answer = link.recv(4096)
-    is_found = struct.unpack_from("=H", answer, 4)[0] == _BY_FAMILY
-    return int(struct.unpack_from("=I", answer, _INODE_OFFSET)[0]) if is_found else 0
+    with netlink.open_socket(netlink.SOCK_DIAG) as link:
+        netlink.send(link, netlink.SOCK_DIAG_BY_FAMILY, body)
+        try:
+            answer = next(netlink.answers(link))
+        except OSError:  # the kernel does not know the socket
+            return 0
+    return int(struct.unpack_from("=I", answer, _INODE_OFFSET)[0])
 
 
 def _holds(pid: str, link: str) -> bool:

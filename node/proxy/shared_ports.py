@@ -34,9 +34,8 @@ __all__ = ["BACKLOG", "is_served", "listening_socket", "why_contested"]
 log = logging.getLogger("quarterdeck.proxy")
 
 BACKLOG: Final = 1024
-#: See sock_diag(7): the protocol, the request, its attribute for a filter, the filter's test of the local address, and
-#: the position of the inode in an answer.
-_SOCK_DIAG, _BY_FAMILY, _BYTECODE, _LOCAL_IS, _INODE_AT = 4, 20, 1, 7, 68
+#: See sock_diag(7): the attribute for a filter, its test of the local address, and the place of an answer's inode.
+_BYTECODE, _LOCAL_IS, _INODE_AT = 1, 7, 68
 #: The IP protocol of each kind of socket, and the bit of the state in which it takes new clients.
 _LISTENING: Final = {socket.SOCK_STREAM: (socket.IPPROTO_TCP, 1 << 10), socket.SOCK_DGRAM: (socket.IPPROTO_UDP, 1 << 7)}
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51
@@ -170,9 +169,10 @@ def _listeners(kind: socket.SocketKind, ip: str, port: int) -> set[int]:
     size = 4 + len(test)
     bytecode = netlink.attribute(_BYTECODE, struct.pack("=BBH", _LOCAL_IS, size, size + 4) + test)
     inodes: set[int] = set()
-    with netlink.open_socket(_SOCK_DIAG) as link:
+    with netlink.open_socket(netlink.SOCK_DIAG) as link:
         for asked in (socket.AF_INET, socket.AF_INET6):
-            netlink.send(link, _BY_FAMILY, struct.pack("=BBxxI48x", asked, *_LISTENING[kind]) + bytecode, netlink.DUMP)
+            request = struct.pack("=BBxxI48x", asked, *_LISTENING[kind]) + bytecode
+            netlink.send(link, netlink.SOCK_DIAG_BY_FAMILY, request, netlink.DUMP)
             inodes.update(struct.unpack_from("=I", answer, _INODE_AT)[0] for answer in netlink.answers(link))
     return inodes
 

@@ -57,14 +57,15 @@ from typing import Any
 if __name__ == "__main__":  # isolated mode has only the standard library in its path
     sys.path.append(str(Path(__file__).parents[2]))
 
+from controlplane.network import netlink
 from controlplane.network.allowances import NetworkFlow
+from controlplane.network.netlink import attribute
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate, bind_source, is_local
 
 _NEWNET, _NEWUSER = 0x40000000, 0x10000000
 #: The ioctl that opens the user namespace to which a namespace belongs.
 _GET_USERNS = 0xB701
 _TUNSETIFF, _TUN, _NO_PACKET_INFO = 0x400454CA, 0x0001, 0x1000
-_SOCK_DIAG = 4
 _NEWLINK, _NEWADDR, _DELADDR, _NEWROUTE, _NEWRULE = 16, 20, 21, 24, 32
 #: The mark of connections in which this process has the address of a client, and the number of their routing table.
 _OF_CLIENTS = 113
@@ -212,17 +213,13 @@ def _join(network: int, *, user: bool) -> None:
     os.close(owner)
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("=HH", 4 + len(value), kind) + value + b"\0" * (-len(value) % 4)
-
-
 def _ask_kernel(kind: int, body: bytes) -> None:
     """Change an interface, address or route. It is no error if the change was made before."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as link:
-        link.send(struct.pack("=IHHII", 16 + len(body), kind, 0x405, 1, 0) + body)  # REQUEST, ACK, CREATE
-        (error,) = struct.unpack_from("=i", link.recv(4096), 16)
-    if -error not in (0, errno.EEXIST, errno.EADDRNOTAVAIL):
-        raise OSError(-error, os.strerror(-error), "netlink")
+    try:
+        netlink.ask(netlink.ROUTE, kind, body, netlink.ACKNOWLEDGE | netlink.CREATE)
+    except OSError as error:
+        if error.errno not in (errno.EEXIST, errno.EADDRNOTAVAIL):
+            raise OSError(error.errno, error.strerror, "netlink") from error
 
 
 def _make_device(address: str) -> int:
@@ -231,19 +228,19 @@ def _make_device(address: str) -> int:
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", _DEVICE.encode(), _TUN | _NO_PACKET_INFO))
     own, loopback, number = socket.inet_aton(address), socket.inet_aton("127.0.0.1"), socket.if_nametoindex(_DEVICE)
     for index in (1, number):
-        _ask_kernel(_NEWLINK, struct.pack("=BxHiII", 0, 0, index, 1, 1) + _attribute(4, struct.pack("=I", _MTU)))
+        _ask_kernel(_NEWLINK, struct.pack("=BxHiII", 0, 0, index, 1, 1) + attribute(4, struct.pack("=I", _MTU)))
     # By default, the loopback interface has the whole network 127.0.0.0/8.
     for kind, index, ip, prefix in (
         (_DELADDR, 1, loopback, 8),
         (_NEWADDR, 1, loopback, 16),
         (_NEWADDR, number, own, 32),
     ):
-        _ask_kernel(kind, struct.pack("=BBBBI", 2, prefix, 0, 254, index) + _attribute(2, ip) + _attribute(1, ip))
+        _ask_kernel(kind, struct.pack("=BBBBI", 2, prefix, 0, 254, index) + attribute(2, ip) + attribute(1, ip))
     settings = Path("/proc/sys/net/ipv4")
     (settings / "conf" / _DEVICE / "route_localnet").write_text("1")
     (settings / "ip_unprivileged_port_start").write_text("0")
     route = struct.pack("=BBBBBBBBI", 2, 0, 0, 0, 254, 4, 0, 1, 0)
-    _ask_kernel(_NEWROUTE, route + _attribute(4, struct.pack("=I", number)) + _attribute(7, own))
+    _ask_kernel(_NEWROUTE, route + attribute(4, struct.pack("=I", number)) + attribute(7, own))
     return device
 
 
@@ -253,8 +250,8 @@ def _route_answers_to_clients() -> bool:
     route = struct.pack("=BBBBBBBBI", 2, 0, 0, 0, _OF_CLIENTS, 4, 254, 2, 0)  # local default, in scope host
     rule = struct.pack("=BBBBBBBBI", 2, 0, 0, 0, _OF_CLIENTS, 0, 0, 1, 0)  # look up the table
     try:
-        _ask_kernel(_NEWRULE, rule + _attribute(10, struct.pack("=I", _OF_CLIENTS)))
-        _ask_kernel(_NEWROUTE, route + _attribute(4, struct.pack("=I", 1)))
+        _ask_kernel(_NEWRULE, rule + attribute(10, struct.pack("=I", _OF_CLIENTS)))
+        _ask_kernel(_NEWROUTE, route + attribute(4, struct.pack("=I", 1)))
         for name in ("tcp_fwmark_accept", "fwmark_reflect"):  # answers get the mark of their question
             Path("/proc/sys/net/ipv4", name).write_text("1")
     except OSError:
@@ -278,18 +275,9 @@ def _listening(link: socket.socket, family: int, kind: int) -> Iterator[tuple[by
     """
     protocol, state = (_TCP, 10) if kind == socket.SOCK_STREAM else (_UDP, 7)
     request = struct.pack("=BBBBI48x", family, protocol, 0, 0, 1 << state)
-    link.send(struct.pack("=IHHII", 16 + len(request), 20, 0x301, 1, 0) + request)  # REQUEST, DUMP
-    while True:
-        answer = link.recv(0x10000)
-        while answer:
-            size, what = struct.unpack_from("=IH", answer)
-            if what == 3:  # DONE
-                return
-            if what == 2:  # ERROR
-                (error,) = struct.unpack_from("=i", answer, 16)
-                raise OSError(-error, os.strerror(-error), "the list of sockets")
-            yield answer[24 : 28 if family == socket.AF_INET else 40], int.from_bytes(answer[20:22], "big")
-            answer = answer[size + 3 & ~3 :]
+    netlink.send(link, netlink.SOCK_DIAG_BY_FAMILY, request, netlink.DUMP)
+    for answer in netlink.answers(link):
+        yield answer[8 : 12 if family == socket.AF_INET else 24], int.from_bytes(answer[4:6], "big")
 
 
 class _Pump:
@@ -738,7 +726,7 @@ class _Network:
         self.shows_clients = self._thread.submit(_route_answers_to_clients).result()
         sysctls = {} if joined else json.loads(os.environ.get("QD_SYSCTLS", "{}"))
         self._thread.submit(set_sysctls, sysctls).result()
-        self._sockets = self._thread.submit(socket.socket, socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG).result()
+        self._sockets = self._thread.submit(netlink.open_socket, netlink.SOCK_DIAG).result()
 
     def _enter(self, joined: int) -> None:
         if joined:
