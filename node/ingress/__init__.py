@@ -5,6 +5,6 @@ agent runs it (``process``) only while an Ingress has the address of this node i
 (``server``), ``routes`` finds the Service for a request, ``policies`` what annotations ask for, ``backends`` the
 endpoints, and ``certificates`` the certificate for a host name. ``forward`` chooses endpoints until one answers. For
 each of them, ``exchange`` passes the request and its answer on, with the ``headers`` of a proxy, over ``connections``.
-``outliers`` finds endpoints that hang.
+``answers`` parses what the endpoint sends, and ``outliers`` finds endpoints that hang.
 ``metrics`` counts the requests, and ``metrics_link`` brings the counts to the agent.
 """

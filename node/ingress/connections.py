@@ -8,61 +8,29 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import re
 import socket
 import struct
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final
 
-from multidict import CIMultiDict, MultiMapping
+from multidict import CIMultiDict
 
 from controlplane.base.host.low_ports import on_host
 from controlplane.network.allowances import NetworkFlow
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
-from controlplane.transport.ports.http_forwarding import READ_BYTES, options_of
+from controlplane.transport.ports.http_forwarding import READ_BYTES
+from node.ingress.answers import HEAD_BYTES_MAX, AnswerHead, BadAnswerError, ChunkParser, HeadParser
 from node.proxy.balancer import Endpoint
 
-__all__ = ["AnswerHead", "BackendConnection", "BadAnswerError", "ConnectionPool", "has_clear_framing", "reset_on_close"]
+__all__ = ["BackendConnection", "ConnectionPool", "reset_on_close"]
 
-#: The maximum size of all headers of an answer, and of its trailers.
-HEAD_BYTES_MAX: Final = 128 * 1024
 #: The maximum number of idle connections.
 POOLED_MAX: Final = 1024
 #: Idle connections are closed before the 5 s after which many servers close them.
 _POOLED_S: Final = 4.0
 #: Older connections get no further requests, so that a new NetworkPolicy also applies under steady traffic.
 _REUSED_S: Final = 5.0
-
-_TEXT: Final = r"[^\x00-\x08\x0a-\x1f\x7f]*"
-_STATUS_LINE: Final = re.compile(rf"HTTP/1\.([01]) +([1-9][0-9][0-9])(?: ({_TEXT}))?")
-_HEADER: Final = re.compile(rf"([-!#$%&'*+.^_`|~0-9A-Za-z]+) *:({_TEXT})")
-_SPACE_IN_NAME: Final = re.compile(r"[^ :]+ [^:]*:")
-_CONTINUATION: Final = re.compile(rf"[ \t]{_TEXT}")
-_CHUNK_SIZE: Final = re.compile(r"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?")
-_LENGTH: Final = re.compile(r"[0-9]{1,18}")
-
-
-class BadAnswerError(OSError):
-    """An endpoint has sent an invalid or incomplete answer."""
-
-
-@dataclass(frozen=True, slots=True)
-class AnswerHead:
-    """The status and headers of an answer. Bytes that are not UTF-8 are kept as surrogates.
-
-    Attributes:
-        length: the value of Content-Length. None: the body is chunked, or ends with the connection.
-        keeps_alive: the endpoint accepts another request on this connection, and the end of the body is not ambiguous.
-    """
-
-    status: int
-    reason: str
-    headers: CIMultiDict[str]
-    length: int | None
-    is_chunked: bool
-    keeps_alive: bool
 
 
 class BackendConnection:
@@ -79,6 +47,7 @@ class BackendConnection:
         #: The trailers of the last body.
         self.trailers = CIMultiDict[str]()
         self._buffer = bytearray()
+        self._has_surplus = False
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -101,7 +70,7 @@ class BackendConnection:
         try:
             self._socket.recv(1, socket.MSG_PEEK)
         except OSError as error:
-            return isinstance(error, BlockingIOError) and not self._buffer
+            return isinstance(error, BlockingIOError) and not self._buffer and not self._has_surplus
         return False
 
     async def send(self, data: bytes) -> None:
@@ -118,66 +87,44 @@ class BackendConnection:
 
     async def read_head(self) -> AnswerHead:
         """Read the head of the next answer, which may be an interim one."""
-        line = _STATUS_LINE.fullmatch(await self._read_line())
-        if line is None:
-            raise BadAnswerError("the answer does not begin with a status line of HTTP/1")
-        headers = await self._read_headers()
-        if not has_clear_framing(headers):
-            raise BadAnswerError("the answer has an invalid Content-Length or Transfer-Encoding")
-        is_chunked, has_length = "Transfer-Encoding" in headers, "Content-Length" in headers
-        length = int(headers["Content-Length"]) if has_length and not is_chunked else None
-        closes = line[1] == "0" or "close" in options_of(headers, "Connection") or (is_chunked and has_length)
-        return AnswerHead(int(line[2]), line[3] or "", headers, length, is_chunked, not closes)
+        parser = HeadParser()
+        while True:
+            if head := parser.feed(await self._read_line()):
+                return head
 
     async def read_body(self, head: AnswerHead) -> AsyncIterator[bytes]:
         """Yield the body of an answer as it arrives, and then set :attr:`trailers`."""
         self.trailers = CIMultiDict()
-        if not head.is_chunked and head.length is None:
+        if head.is_chunked:
+            chunks = ChunkParser()
+            while chunks.trailers is None:
+                if data := chunks.feed(await self._receive_more()):
+                    yield data
+            self.trailers = chunks.trailers
+            self._has_surplus = chunks.has_surplus
+        elif head.length is None:
             while data := await self.receive():
                 yield data
-            return
-        while left := await self._read_chunk_size() if head.is_chunked else head.length:
+        else:
+            left = head.length
             while left:
-                if not (data := await self.receive(left)):
-                    raise BadAnswerError("the connection has closed before the end of the body")
+                data = await self._receive_more(left)
                 left -= len(data)
                 yield data
-            if not head.is_chunked:
-                return
-            if await self._read_line():
-                raise BadAnswerError("a chunk is longer than its size")
-        if head.is_chunked:
-            self.trailers = await self._read_headers()
 
-    async def _read_chunk_size(self) -> int:
-        if (size := _CHUNK_SIZE.fullmatch(await self._read_line())) is None:
-            raise BadAnswerError("a chunk has no valid size")
-        return int(size[1], 16)
+    async def _receive_more(self, size_max: int = READ_BYTES) -> bytes:
+        if not (data := await self.receive(size_max)):
+            raise BadAnswerError("the connection has closed before the end of the body")
+        return data
 
-    async def _read_headers(self) -> CIMultiDict[str]:
-        found: list[tuple[str, str]] = []
-        size = 0
-        while line := await self._read_line():
-            if (size := size + len(line)) > HEAD_BYTES_MAX:
-                raise BadAnswerError(f"the headers have more than {HEAD_BYTES_MAX} bytes")
-            if header := _HEADER.fullmatch(line):
-                found.append((header[1], header[2].strip(" \t")))
-            elif found and _CONTINUATION.fullmatch(line):
-                found[-1] = found[-1][0], " ".join((found[-1][1], line.strip(" \t")))
-            elif not _SPACE_IN_NAME.match(line):  # such a header is dropped
-                raise BadAnswerError("the answer has an invalid header")
-        return CIMultiDict(found)
-
-    async def _read_line(self) -> str:
+    async def _read_line(self) -> bytes:
         while (end := self._buffer.find(b"\n")) < 0:
             if len(self._buffer) > HEAD_BYTES_MAX:
                 raise BadAnswerError(f"a line has more than {HEAD_BYTES_MAX} bytes")
             if not (data := await self._read_socket(READ_BYTES)):
                 raise BadAnswerError("the connection has closed before the end of the answer")
             self._buffer += data
-        line = self._buffer[:end].removesuffix(b"\r").decode(errors="surrogateescape")
-        del self._buffer[: end + 1]
-        return line
+        return await self.receive(end + 1)
 
     async def _read_socket(self, size_max: int) -> bytes:
         if self.received:
@@ -230,14 +177,6 @@ class ConnectionPool:
         self._count -= 1
         if not idle:
             del self._idle[connection.endpoint]
-
-
-def has_clear_framing(headers: MultiMapping[str]) -> bool:
-    """Return whether the body is chunked and has no other coding, or has at most one length, which is valid."""
-    if codings := headers.getall("Transfer-Encoding", ()):
-        return all(one.isascii() and one.lower() == "chunked" for one in codings)
-    lengths = set(headers.getall("Content-Length", ()))
-    return len(lengths) <= 1 and all(map(_LENGTH.fullmatch, lengths))
 
 
 def reset_on_close(connection: socket.socket) -> None:

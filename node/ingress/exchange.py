@@ -13,7 +13,8 @@ from multidict import CIMultiDict
 
 from controlplane.base.clock import run_until_first
 from controlplane.transport.ports.http_forwarding import RawParser, options_of
-from node.ingress.connections import AnswerHead, BackendConnection, BadAnswerError, ConnectionPool, reset_on_close
+from node.ingress.answers import AnswerHead, BadAnswerError
+from node.ingress.connections import BackendConnection, ConnectionPool, reset_on_close
 from node.ingress.headers import encoded, headers_for_client, upgrades_of
 from node.proxy.balancer import Endpoint
 

@@ -17,7 +17,7 @@ from multidict import CIMultiDict, MultiMapping
 from controlplane.kube.ingress_annotations import Networks
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT
 from controlplane.transport.ports.http_forwarding import options_of, wants_upgrade, without_hop_by_hop
-from node.ingress.connections import AnswerHead
+from node.ingress.answers import AnswerHead
 
 __all__ = ["encoded", "headers_for_backend", "headers_for_client", "is_https", "path_of", "upgrades_of"]
 

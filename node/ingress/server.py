@@ -37,9 +37,9 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.transport.ports.http_forwarding import READ_BYTES, wants_upgrade
 from controlplane.transport.ports.listener import Listener
 from controlplane.transport.ports.slow_readers import wait_until_sent
+from node.ingress.answers import has_clear_framing
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
-from node.ingress.connections import has_clear_framing
 from node.ingress.exchange import SentResponse
 from node.ingress.forward import IDLE_S, IngressForwarder
 from node.ingress.headers import headers_for_backend, is_https, path_of

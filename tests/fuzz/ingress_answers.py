@@ -6,13 +6,14 @@ import io
 import re
 from contextlib import closing
 
-from node.ingress.connections import BackendConnection, BadAnswerError
+from node.ingress.answers import BadAnswerError
+from node.ingress.connections import BackendConnection
 from tests.fuzz.support import on_loop
 
 SEEDS = [
     b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok",
     b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nok\r\n0\r\nSum: 1\r\n\r\n",
-    b"HTTP/1.0 200 OK\nA: 1\n 2\nA b: c\n\nok",
+    b"HTTP/1.0 200 OK\nA: 1\n 2\n\nok",
 ]
 
 

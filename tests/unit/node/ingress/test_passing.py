@@ -29,10 +29,11 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n"
         (b"GET", b"HTTP/1.1 304 Not Modified\r\nDate: today\r\n\r\n", None),
         (b"GET", b"HTTP/1.1 204 No Content\r\nDate: today\r\n\r\n", None),
         (b"GET", OK + CHUNKED + b"Trailer: Sum\r\n\r\n2\r\nok\r\n0\r\nSum: 1\r\n\r\n", None),
-        (b"GET", b"HTTP/1.0 200 OK\nDate: today\nA: 1\n 2\nA b: c\n\nok",
+        (b"GET", b"HTTP/1.0 200 OK\nDate: today\nA: 1\n 2\n\nok",
          OK + b"A: 1 2\r\n" + CHUNKED + CLOSE + b"2\r\nok\r\n0\r\n\r\n"),
         (b"GET", OK + b"Content-Length: 9\r\n" + CHUNKED + b"\r\n0\r\n\r\n", OK + CHUNKED + CLOSE + b"0\r\n\r\n"),
-        (b"GET", b"HTTP/1.1  200 OK\r\nDate : today\r\n" + CHUNKED * 2 + b"\r\n2 \nok\n0\n\n",
+        (b"GET", OK + CHUNKED * 2 + b"\r\n2 \r\nok\r\n0\r\n\r\n", OK + CHUNKED + CLOSE + b"2\r\nok\r\n0\r\n\r\n"),
+        (b"GET", OK + b"Transfer-Encoding: chunked\t\r\n\r\n2\r\nok\r\n0\r\n\r\n",
          OK + CHUNKED + CLOSE + b"2\r\nok\r\n0\r\n\r\n"),
     ],
 )  # fmt: skip
@@ -62,8 +63,12 @@ async def test_an_answer_passes_without_added_or_changed_headers(
         b"RTSP/1.0 200 OK\r\n\r\n",
         b"HTTP/1.1 099 OK\r\n\r\n",
         OK + b"Content-Length: 2, 2\r\n\r\nok",
+        OK + b"Content-Length: 2\r\n" * 2 + b"\r\nok",
+        OK + b"Content-Length : 2\r\n\r\nok",
+        OK + b"A b: c\r\n\r\n",
+        b"HTTP/1.1  200 OK\r\n\r\n",
     ],
-    ids=range(15),
+    ids=range(19),
 )
 async def test_an_invalid_answer_becomes_502(site: Site, pods: Pods, answer: bytes) -> None:
     got, _ = await asyncio.gather(site.raw(b"GET /" + REST + b"\r\n"), pods[0].answer(answer))
@@ -118,13 +123,14 @@ async def test_a_request_whose_end_is_unclear_gets_400(site: Site, rest: bytes) 
         (b"GET /" + REST, OK + CHUNKED + b"\r\n0\r\n\r\n", True),
         (b"GET /" + REST, b"HTTP/1.1 304 Not Modified\r\n\r\n", True),
         (b"GET /" + REST, OK + b"Content-Length: 2\r\n\r\nok, and more", False),
+        (b"GET /" + REST, OK + CHUNKED + b"\r\n0\r\n\r\n" + OK + b"Content-Length: 0\r\n\r\n", False),
         (b"GET /" + REST, OK + b"Content-Length: 9\r\n" + CHUNKED + b"\r\n0\r\n\r\n", False),
         (b"GET /" + REST, b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n", False),
         (b"GET /" + REST, b"HTTP/1.1 304 Not Modified\r\n" + CHUNKED + b"\r\n", False),
         (b"HEAD /" + REST, OK + b"Content-Length: 2\r\n\r\n", False),
         (b"GET /" + REST + b"Connection: Upgrade\r\nUpgrade: websocket\r\n", OK + b"Content-Length: 0\r\n\r\n", False),
     ],
-    ids=range(9),
+    ids=range(10),
 )
 async def test_a_connection_is_reused_only_if_no_more_bytes_can_follow_its_answer(
     site: Site, pods: Pods, line: bytes, answer: bytes, is_reused: bool
