@@ -5,35 +5,20 @@ No label comes from a client, so the number of series depends only on the Ingres
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from http import HTTPStatus
-from itertools import accumulate
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
+from prometheus_client import Counter, Histogram, disable_created_metrics, generate_latest
 
 from controlplane.base.clock import Clock
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressBackend
-from node.exposition import Series, families_text, labels_text
 from node.ingress.routes import IngressRoute
 
 __all__ = ["CountedRequest", "IngressMetrics"]
 
 _LABELS: Final = ("namespace", "ingress", "service")
-_REQUESTS = CounterMetricFamily(
-    "quarterdeck_ingress_requests",
-    "Requests by the status that the client got; 499: the client left before. Requests that match no Ingress have "
-    "only a code.",
-    labels=(*_LABELS, "code"),
-)
-_DURATION = HistogramMetricFamily(
-    "quarterdeck_ingress_request_duration_seconds",
-    "Time from the head of a request to the end of its answer, or to the switch of protocols.",
-    labels=_LABELS,
-)
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-_BOUNDS: Final = (*map(str, _BUCKETS_S), "+Inf")
 #: nginx's status for a request whose client has left before the answer.
 _CLIENT_LEFT: Final = 499
 #: Other statuses are counted by their class, such as 5xx, because some backends let the client choose the status.
@@ -44,13 +29,30 @@ _UNMATCHED: Final[_Key] = ("", "", "")
 
 
 class _Counts:
-    """The requests of one Service of one Ingress."""
+    """The metrics of one Service of one Ingress. Each Service has its own, so that they can be formatted one at a
+    time, and so that a request that outlasts its Ingress does not bring the series back."""
 
     def __init__(self, key: _Key) -> None:
-        self.labels = labels_text(_LABELS, *key)[:-1]
-        self.by_code: dict[str, int] = {}
-        self.by_duration = [0] * len(_BOUNDS)
-        self.sum_s = 0.0
+        self._key = key
+        self.requests = Counter(
+            "quarterdeck_ingress_requests",
+            "Requests by the status that the client got; 499: the client left before. Requests that match no Ingress "
+            "have only a code.",
+            (*_LABELS, "code"),
+            registry=None,
+        )
+        self.durations = Histogram(
+            "quarterdeck_ingress_request_duration_seconds",
+            "Time from the head of a request to the end of its answer, or to the switch of protocols.",
+            _LABELS,
+            buckets=_BUCKETS_S,
+            registry=None,
+        )
+        self._duration = self.durations.labels(*key)
+
+    def add(self, status: int, took_s: float) -> None:
+        self.requests.labels(*self._key, _CODES.get(status) or f"{status // 100}xx").inc()
+        self._duration.observe(took_s)
 
 
 class CountedRequest:
@@ -72,13 +74,9 @@ class CountedRequest:
 
     def end(self) -> None:
         """Count the request, unless it has been counted."""
-        counts, self._counts = self._counts, None
-        if counts is not None:
-            code = _CODES.get(self.status) or f"{self.status // 100}xx"
-            took_s = self._clock.monotonic() - self._began_s
-            counts.by_code[code] = counts.by_code.get(code, 0) + 1
-            counts.by_duration[bisect_left(_BUCKETS_S, took_s)] += 1
-            counts.sum_s += took_s
+        if self._counts is not None:
+            self._counts.add(self.status, self._clock.monotonic() - self._began_s)
+            self._counts = None
 
 
 class IngressMetrics:
@@ -86,6 +84,7 @@ class IngressMetrics:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        disable_created_metrics()  # type: ignore[no-untyped-call]  # as in the agent, which serves these metrics
         self._counts: dict[_Key, _Counts] = {}
 
     def begin(self, route: IngressRoute | None) -> CountedRequest:
@@ -108,23 +107,11 @@ class IngressMetrics:
 
     def parts(self) -> Iterator[bytes]:
         """Yield the text format in pieces, so that the caller can serve requests in between."""
-        every = list(self._counts.values())
-        for series_of in (_requests, _durations):
-            texts = (text for counts in every if (text := families_text(series_of(counts))))
-            for index, text in enumerate(texts):
+        requests = [counts.requests for counts in self._counts.values()]
+        durations = [counts.durations for counts in self._counts.values()]
+        for family in (requests, durations):
+            for index, text in enumerate(map(generate_latest, family)):
                 yield text.split(b"\n", 2)[2] if index else text  # HELP and TYPE appear once
-
-
-def _requests(counts: _Counts) -> Iterator[Series]:
-    for code, count in counts.by_code.items():
-        yield _REQUESTS, f'{counts.labels},code="{code}"}}', count
-
-
-def _durations(counts: _Counts) -> Iterator[Series]:
-    for bound, count in zip(_BOUNDS, accumulate(counts.by_duration), strict=True):
-        yield _DURATION, f'_bucket{counts.labels},le="{bound}"}}', count
-    yield _DURATION, f"_count{counts.labels}}}", sum(counts.by_duration)
-    yield _DURATION, f"_sum{counts.labels}}}", counts.sum_s
 
 
 def _key_of(ingress: Ingress, backend: IngressBackend) -> _Key:

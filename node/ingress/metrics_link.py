@@ -25,7 +25,7 @@ WAIT_S = 1.0
 _LATE_S: Final = 30.0
 _TEXT_BYTES_MAX: Final = 32 * MIB
 #: The server formats this much text, in about a millisecond, before it serves requests again.
-_BYTES_PER_TURN: Final = 64 * 1024
+_BYTES_PER_TURN: Final = 16 * 1024
 _END: Final = b"\0"
 
 
