@@ -534,8 +534,7 @@ class Agent:
             await self._clock.sleep(_STATIC_S)
             if await asyncio.to_thread(self._static.look):
                 self.pods.set_static(self._static)
-            # Replicas of earlier releases do not send the node's UID, and do not accept such objects.
-            for pod in self.pods.unmirrored() if self._node_uid and self.session.connected else ():
+            for pod in self.pods.unmirrored() if self.session.connected else ():
                 try:
                     await self._client.create(mirror_of(pod, self._node_uid))
                 except ApiError as error:

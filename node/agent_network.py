@@ -349,28 +349,23 @@ class AgentNetwork:
             replaced: the Ingress and DNS are left for the next agent.
             keep_policies: pods may still run although ``leave_pods`` is false, because the agent failed.
         """
-        # A release from before the pod network would never update our tables, and they would hide its own proxy.
-        keep_tables = _is_installed("policy/enforcer.py")
-        takes_dns = _is_installed("agent_network.py") or (keep_tables and self._has_kernel_proxy)
         if self._addresses is not None and not leave_pods and self._proxy is not None and self._proxy.is_serving:
             self._addresses.withdraw()
         if self.faults is not None:
             await self.faults.stop()
         await self._ingress.stop(leave=replaced)
         if self._dns is not None:
-            await self._dns.stop(hand_over=replaced and takes_dns)
+            await self._dns.stop(hand_over=replaced)
         if self._proxy is not None:
-            await self._proxy.stop(leave=leave_pods and keep_tables)
-        await self._policies.stop(leave=(leave_pods or keep_policies) and keep_tables)
-        if not _is_installed("policy/mechanisms.py"):  # such a release would neither update the file nor pass its rules
+            await self._proxy.stop(leave=leave_pods)
+        await self._policies.stop(leave=leave_pods or keep_policies)
+        if _is_returning_to_0_9():  # that release would neither update the file nor pass its rules
             self._policies.remove_file()
         if self._following is not None:
             self._following.cancel()
             await asyncio.wait([self._following])
         if not (leave_pods or keep_policies):
             self._stand_in.stop()
-        if self._machines is not None and not keep_tables:
-            await self._machines.open_services()
 
     # -- inside --------------------------------------------------------------------------------------------------------
 
@@ -430,6 +425,6 @@ def kinds_for(config: AgentConfig) -> list[Any]:
     return kinds
 
 
-def _is_installed(name: str) -> bool:
-    """Return whether the installed release has this file of the package. After a downgrade, it may not."""
-    return (Path(__file__).parent / name).exists()
+def _is_returning_to_0_9() -> bool:
+    """Return whether pip has installed release 0.9.0 over this agent's files. That release lacks the module below."""
+    return not (Path(__file__).parent / "policy/mechanisms.py").exists()

@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.formats.wording import some_of
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
@@ -60,7 +61,7 @@ _DEFECTS: Final = {
 #: Larger frames are optional, and TCP avoids them unless both machines have them.
 _LARGE_BYTES, _SMALL_BYTES = 1500, 64
 _NO_TUNNEL: Final = (
-    "a node in another subnet needs a tunnel. Upgrade its agent, or give it --pod-network. After `qd join --kubelet`, "
+    "a node in another subnet needs a tunnel. Give its agent --pod-network. After `qd join --kubelet`, "
     f"annotate its Node with {ADDRESS_ANNOTATION}=ADDRESS/PREFIX-LENGTH"
 )
 _OUTSIDE: Final = (
@@ -189,11 +190,6 @@ class PodNetwork:
             await asyncio.to_thread(self._machine.prepare, self._plan)
         except (NetworkError, OSError) as error:
             log.warning("event=pod-network-not-prepared reason=%s", error)
-
-    async def open_services(self) -> None:
-        """Stop refusing connections to the range of Services, because a userspace proxy will listen there."""
-        if self._applied_once.is_set():
-            await asyncio.to_thread(self._machine.apply, replace(self._plan, kernel_proxy=False))
 
     def assign(self, pods: str, services: str) -> None:
         """Set the range of this node's pods, and the range of Services.
@@ -375,7 +371,7 @@ class PodNetwork:
             *(([one for one in defects if defects[one] is defect], advice) for defect, advice in _DEFECTS.items()),
         ):
             if some:
-                names = ", ".join(one.name for one in some[:_NAMES_MAX]) + (" and more" * (len(some) > _NAMES_MAX))
+                names = some_of([one.name for one in some], _NAMES_MAX)
                 problems.append(UNREACHABLE_PODS.format(names, advice))
         if (problem := "; ".join(problems)) != self.problem:
             self.problem = problem

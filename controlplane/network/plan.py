@@ -90,7 +90,7 @@ class NetworkPeer:
     Attributes:
         pods: the range that is routed to it. It is a single address if the machine has only a replica.
         direct: it shares a subnet with this machine.
-        has_tunnel: false for agents of earlier releases, and for kubelets unless an administrator annotates them.
+        has_tunnel: false for agents without ``--pod-network``, and for kubelets that no administrator has annotated.
     """
 
     name: str

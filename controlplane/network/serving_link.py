@@ -80,7 +80,7 @@ class ReportSender:
 
 
 class ReportReceiver:
-    """The side of the command. It relies on the file until the first renewal, because agents of 0.6.0 send none."""
+    """The side of the command. It relies on the file until the first renewal, because the agent may still start."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path, self._file = state_dir / _SOCKET, report_path(state_dir)

@@ -1,9 +1,9 @@
 """A process that serves the Services of a machine while an agent with the userspace proxy is replaced.
 
 The stand-in is ``python -m node.edge`` of the installed release. It binds the same addresses as the agent
-(SO_REUSEPORT), so one of them always listens. The next agent ends it. An agent of an earlier release does not, so the
-stand-in also has a time limit. Everything here must work with earlier releases of ``node.edge``: newer options are
-passed as variables, and the log shows when it serves.
+(SO_REUSEPORT), so one of them always listens. The next agent ends it. That agent may fail to start, so the
+stand-in also has a time limit. During an upgrade or a return, the installed release is not that of the caller. So the
+options, the variables and the line of the log that shows a listener must stay as they are in 0.9.0.
 """
 
 from __future__ import annotations

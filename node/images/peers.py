@@ -5,7 +5,7 @@ it does for a registry. It cannot verify which image a tag refers to. So for a t
 cluster anyway: those on a machine with a replica, or those of the same local cluster.
 
 For a private image, a node must prove that it has credentials which have pulled the image. The proof follows the name,
-so agents of earlier releases, which cannot tell private images from public ones, do not find the image.
+so agents of 0.9.0, which cannot tell private images from public ones, do not find the image.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _PROOF: Final = "?proof="
 
 
 def split_proof(asked: str) -> tuple[str, str]:
-    """Return the name of the image and the proof in a request. Agents of earlier releases send no proof."""
+    """Return the name of the image and the proof in a request. Agents of 0.9.0 send no proof."""
     name, _, proof = asked.partition(_PROOF)
     return name, proof
 
@@ -165,7 +165,7 @@ class PeersOfCluster:
         needs_replica = "@" not in name and not self._is_local
         if needs_replica:
             hosts = {split_address(one)[0] for one in self._replicas()}
-            nodes = [one for one in nodes if _address(one).rpartition(":")[0] in hosts]
+            nodes = [one for one in nodes if _host(one) in hosts]
         asker = self._own if self._credentials is not None else ""  # without TLS, callers have no names
         for _ in range(min(len(nodes), _ASKED_MAX)):
             node = nodes.pop(self._rand.randint(0, len(nodes) - 1))
@@ -185,6 +185,9 @@ def _is_peer(node: Node, own: str) -> bool:
 
 def _address(node: Node) -> str:
     """Return the address of the node's agent. Empty if the node's status has no address."""
-    hosts = [one.address for one in node.status.addresses if one.type == "InternalIP"]
     port = node.status.daemonEndpoints.kubeletEndpoint.Port
-    return f"{hosts[0]}:{port}" if hosts and port else ""
+    return f"{_host(node)}:{port}" if _host(node) and port else ""
+
+
+def _host(node: Node) -> str:
+    return next((one.address for one in node.status.addresses if one.type == "InternalIP"), "")

@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.files.directories import remove_tree
+from controlplane.base.formats.wording import some_of
 from controlplane.base.loop.cancellation import shielded
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.images.archive import ArchivedImage, ArchiveError, DiskRoom, get, open_archive
@@ -414,13 +415,13 @@ class ImageStore:
         names = [one for archive in known.archives for image in archive.images for one in image.names]
         names.sort(key=lambda one: ("@" in one, one))  # names with digests last, because few people write them
         why += f"no archive in {self.folder} has {full}"
-        why += f", only {_some(names)}" if names else ""
+        why += f", only {some_of(names, _TOLD_MAX)}" if names else ""
         faults = [
             f"{archive.path.name} ({archive.fault or 'no image in it has a name that images can have'})"
             for archive in known.archives
             if archive.fault or not any(image.names for image in archive.images)
         ]
-        why += f"; not read: {_some(faults)}" if faults else ""
+        why += f"; not read: {some_of(faults, _TOLD_MAX)}" if faults else ""
         if close := [one for one in names if _last(one) == _last(full) and "@" not in one]:
             return f"{why}. Perhaps you mean {' or '.join(close[:_TOLD_MAX])}"
         return f"{why}. {_ADVICE}"
@@ -554,8 +555,3 @@ def _last(full: str) -> str:
     """Return the last part of an image's name. Users often write only this part, for which podman has
     ``localhost/app`` and Docker has ``docker.io/library/app``."""
     return without_tag(full).rpartition("/")[2]
-
-
-def _some(texts: list[str]) -> str:
-    more = f" and {len(texts) - _TOLD_MAX} more" if len(texts) > _TOLD_MAX else ""
-    return ", ".join(texts[:_TOLD_MAX]) + more

@@ -7,7 +7,6 @@ import os
 import resource
 import signal
 import socket
-import stat
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -32,7 +31,7 @@ from controlplane.transport.tls import Reloader, TlsFiles
 from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, answer_agent
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer
-from node.ingress.view_relay import INGRESS_KINDS, RELAY_VARIABLE, relayed_updates
+from node.ingress.view_relay import INGRESS_KINDS, relayed_updates
 from node.proxy.silence import SilentMachines
 
 __all__ = ["main"]
@@ -74,8 +73,6 @@ async def _serve(
         events = EventRecorder(client, "ingress", host=name, clock=clock, rand=rand)
         view = NodeView(client, name, INGRESS_KINDS, clock=clock, rand=rand)
         view.resources.append(INGRESS_SECRETS)
-        if stale_lists and RELAY_VARIABLE not in os.environ:
-            view.accept_stale_objects()
         server = IngressServer(
             view,
             address,
@@ -111,10 +108,9 @@ async def _end_stale_lists(client: GrpcClient, server: IngressServer) -> None:
 
 
 async def _show_progress() -> None:
-    """Show the agent that the event loop runs. An agent of 0.6.0 passes its own output instead of a pipe."""
-    is_watched = stat.S_ISFIFO(os.fstat(1).st_mode) and os.fstat(1).st_ino != os.fstat(2).st_ino
+    """Show the agent that the event loop runs."""
     with suppress(BrokenPipeError):  # the server may outlive its agent
-        while is_watched:
+        while True:
             os.write(1, b".")
             await asyncio.sleep(PROGRESS_S)
     await asyncio.Event().wait()
@@ -122,9 +118,8 @@ async def _show_progress() -> None:
 
 async def _report(server: IngressServer) -> None:
     """Send the metrics whenever the agent asks. This never returns, because the server may outlive its agent."""
-    if descriptor := os.environ.get(DESCRIPTOR_VARIABLE):
-        with socket.socket(fileno=int(descriptor)) as link:
-            await answer_agent(link, server.metrics.parts)
+    with socket.socket(fileno=int(os.environ[DESCRIPTOR_VARIABLE])) as link:
+        await answer_agent(link, server.metrics.parts)
     await asyncio.Event().wait()
 
 

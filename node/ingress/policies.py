@@ -72,7 +72,7 @@ class IngressPolicies:
         settings = self._settings.get(name, {})  # an unreadable Ingress names no class
         try:
             proxies = parse_proxies(settings.get(TRUSTED_PROXIES, ""))
-        except ValueError as error:  # replicas of earlier releases do not validate it
+        except ValueError as error:  # the class was stored before the API validated this setting
             log.warning("event=bad_trusted_proxies class=%s reason=%r", name, str(error))
             proxies = ()
         return IngressPolicy(restriction_of(annotations), proxies, *https_redirect(annotations, settings))

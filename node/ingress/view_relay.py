@@ -81,10 +81,8 @@ class ViewRelay:
 
 
 async def relayed_updates() -> AsyncIterator[ViewUpdate]:
-    """Yield the agent's updates until the link ends. This part runs in the server. An agent of 0.8.0 makes no link."""
-    if not (descriptor := os.environ.get(RELAY_VARIABLE)):
-        return
-    reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=int(descriptor)))
+    """Yield the agent's updates until the link ends. This part runs in the server."""
+    reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=int(os.environ[RELAY_VARIABLE])))
     try:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:

@@ -26,7 +26,7 @@ __all__ = ["IngressWatch"]
 #: The Ingresses by their class: those with any address, and those with the address of this node.
 _PUBLISHED: Final = "published"
 _HERE: Final = "here"
-#: The longest pause between two attempts. Replicas of earlier releases refuse these watches.
+#: The longest pause between two attempts.
 _RETRY_S_MAX: Final = 10.0
 #: A node that is no longer ready may hold the movable address for some more seconds, and serves it for this long.
 _UNLISTED_S: Final = 20.0

@@ -136,8 +136,7 @@ def beside(
     Raises:
         OSError: a variable contains a NUL character.
     """
-    optional = [[seccomp]] if seccomp else []  # the helpers of earlier releases refuse a further group
-    with memory_file(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env), *optional)) as told:
+    with memory_file(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env), [seccomp])) as told:
         yield helper_command(str(told), "--"), told
 
 

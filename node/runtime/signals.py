@@ -25,7 +25,6 @@ def stop_signal_number(name: str) -> int:
 
 
 def stop_signal_name(name: str) -> str:
-    """Return the usual name of a signal, or its number if it has none. Earlier releases read only the usual names from
-    the record of a container."""
+    """Return the usual name of a signal, or its number if it has none."""
     number = stop_signal_number(name)
     return next((one.name for one in signal.Signals if one == number), str(number))

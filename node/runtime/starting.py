@@ -92,7 +92,7 @@ class HelperStarts:
                         os.close(descriptors[0])
             finally:
                 link.close()
-            if not run.record.pid:  # the helper has failed early, or is of an earlier release
+            if not run.record.pid:  # the helper has failed early
                 self._record_start(run, config, helper)
             return link.error
 

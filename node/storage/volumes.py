@@ -303,8 +303,7 @@ class PodVolumes:
                     elif not may_lack:
                         raise
                 except NotNowError as error:
-                    # Replicas of earlier releases do not issue tokens. Then the pod starts without a token, as it did
-                    # with these releases. It waits if the API does not answer.
+                    # If the API refuses, the pod starts without this source. It waits if the API does not answer.
                     if not may_lack or isinstance(error.__cause__, UnavailableError):
                         raise
                     break

@@ -213,7 +213,7 @@ def _try_pids(kind: str) -> None:
 
 def _run_command(spec: int, argv: list[str]) -> None:
     (pid, cwd), run_as, env, *optional = read_groups(spec)
-    seccomp = optional[0][0] if optional else ""
+    seccomp = optional[0][0] if optional else ""  # an agent of 0.9.0 leaves out an empty group
     options = os.environ.get(COMMAND_OPTIONS, "").split()
     marks = {name: value for name, value in os.environ.items() if name.startswith(_MARKS)}
     try:

@@ -73,9 +73,6 @@ def enter_pod(spec: StartSpec, agent: AgentSocket) -> None:
     process will be in the PID namespace."""
     if spec.network:
         join_network(spec.network)
-        beside = f"{os.path.dirname(spec.network)}/ipc"
-        if not spec.options and os.path.exists(beside):  # for earlier releases, the network's helper sets all sysctls
-            _join(_open(beside), "ipc")
         for name, anew in ((IPC, NEW), (PIDS, NEW_SHARED)):
             held = spec.options.get(name, "")
             if held.isdigit() and not _is_owned_by_current(int(held)):  # a new network has a new user namespace

@@ -2,7 +2,7 @@
 
 A request consists of groups of texts; see ``mounts.packed``. It is not in the command line, because other users could
 read it there. The files of a running agent can be replaced by another release. So new groups come last, and a missing
-group or option means the behaviour of earlier releases.
+group or option means the behaviour of the previous release.
 
 The helper answers on a socket that closes when the container's program runs. A message is the text of an error, or else
 begins with a NUL character and one of the words below.
@@ -70,7 +70,7 @@ class StartSpec:
 
 
 class AgentSocket:
-    """The socket to the agent. An agent of an earlier release has a pipe instead, and expects only errors."""
+    """The socket to the agent."""
 
     def __init__(self, descriptor: int) -> None:
         os.set_inheritable(descriptor, False)

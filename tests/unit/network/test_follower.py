@@ -109,10 +109,10 @@ async def test_a_node_that_is_down_is_no_problem_of_the_network(rig: Rig) -> Non
     assert (rig.peers(), rig.network.problem) == ({"m2": "10.0.2.2"}, "")
 
 
-async def test_an_old_agent_in_another_subnet_is_reported(rig: Rig) -> None:
+async def test_a_node_without_a_tunnel_in_another_subnet_is_reported(rig: Rig) -> None:
     await rig.api.create(node(2, "10.0.2.2"))
     await rig.live()
-    assert "Upgrade its agent" in rig.network.problem
+    assert "needs a tunnel" in rig.network.problem
 
 
 async def test_settings_that_failed_are_reported_and_tried_again(rig: Rig) -> None:

@@ -46,7 +46,7 @@ def test_machines_with_different_subnet_masks_both_use_the_tunnel() -> None:
     assert [peer.name for peer in plan_for(node(2, "10.0.1.2/32")).tunneled] == ["m2"]
 
 
-def test_an_agent_of_an_earlier_release_is_reached_only_in_the_subnet() -> None:
+def test_a_node_that_publishes_no_address_is_reached_only_in_the_subnet() -> None:
     plan = plan_for(node(2, "10.0.1.2"), node(3, "10.0.2.3"))
     assert routes(plan) == ["240.42.2.0/24 via 10.0.1.2 dev eth0 src 10.0.1.1"]
 

@@ -27,7 +27,7 @@ def agent(tmp_path):
 
 def test_a_report_expires_unless_it_is_renewed_although_its_file_stays(command, agent, tmp_path):
     REPORT.save(report_path(tmp_path))
-    assert [command.current(now_s) for now_s in (0, 100)] == [REPORT, REPORT], "an agent of 0.6.0 never renews"
+    assert [command.current(now_s) for now_s in (0, 100)] == [REPORT, REPORT], "the agent has not started yet"
     agent.send(REPORT, 100)
     assert [command.current(now_s) for now_s in (100, 104, 106)] == [REPORT, REPORT, None]
     agent.send(last := replace(REPORT, valid_s=60), 110)

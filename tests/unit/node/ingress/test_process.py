@@ -16,7 +16,9 @@ import pytest
 
 from controlplane.kube.ingresses import INGRESSES
 from node.config import AgentConfig
+from node.ingress.metrics_link import DESCRIPTOR_VARIABLE
 from node.ingress.process import IngressProcess, server_argv
+from node.ingress.view_relay import RELAY_VARIABLE
 from tests.unit.api.support import Cluster
 from tests.unit.node.ingress.support import IP, Api, backend
 
@@ -77,10 +79,21 @@ async def test_a_server_that_cannot_start_does_not_stop_the_agent(caplog: pytest
 
 @pytest.mark.slow
 def test_the_real_server_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
-    with socket.socket() as no_replica:
+    view, metrics = socket.socketpair()
+    links = {RELAY_VARIABLE: view.fileno(), DESCRIPTOR_VARIABLE: metrics.fileno()}
+    env = os.environ | {name: str(descriptor) for name, descriptor in links.items()}
+    with view, metrics, socket.socket() as no_replica:
         no_replica.bind((IP, 0))
         config = AgentConfig("n1", (f"{IP}:{no_replica.getsockname()[1]}",), tmp_path)
-        done = subprocess.run(server_argv(config), input=b"", capture_output=True, timeout=100, check=False)
+        done = subprocess.run(
+            server_argv(config),
+            input=b"",
+            env=env,
+            pass_fds=list(links.values()),
+            capture_output=True,
+            timeout=100,
+            check=False,
+        )
     assert done.returncode == 0, done.stderr
 
 
