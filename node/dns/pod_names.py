@@ -342,8 +342,8 @@ class PodNames:
     def _reaches_moved_port(self, uid: str, agent: str) -> bool:
         """Return whether a pod can use a DNS server whose port is moved. The pod needs its own network for that.
 
-        A pod that has started without this server never gets it, because the networks of earlier releases do not move
-        ports.
+        A pod that has started without this server never gets it, because the networks of releases before 0.4.0 do not
+        move ports.
         """
         written = _read(self._layout.etc(uid) / _FOR_IMAGES)
         return self._layout.pod_network(uid).exists() and (not written or agent in written.split())

@@ -160,7 +160,7 @@ def _located(config: ContainerConfig, image: Image, path: str) -> tuple[Path, st
 
 
 def _setting[T](settings: Mapping[str, Any], key: str, kind: type[T]) -> T:
-    """Return a setting of an image as containerd reads it. An earlier release may have stored its key in any case.
+    """Return a setting of an image as containerd reads it. Up to 0.9.0, its key may be stored in any case.
 
     Raises:
         CreateError: the value has another type. To skip it could make the container root.

@@ -3,7 +3,7 @@
 The rules follow the kubelet's (KEP-2535). A pod may use a stored image without asking the registry if the image is
 public, if the node's own credentials have pulled it, or if the pod has credentials that have pulled it.
 
-Earlier releases kept no such records. The pods that were on the node then keep their images. Further pods of their
+Releases up to 0.9.0 kept no such records. The pods that were on the node then keep their images. Further pods of their
 namespaces get these images as long as no registry can be asked.
 """
 

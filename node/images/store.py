@@ -83,7 +83,7 @@ class Image:
         settings: see ``ArchivedImage``.
         names: full names from the archive. Names from registries are looked up each time, because they may later refer
             to another image.
-        size: the size of the unpacked layers in bytes. 0 if an earlier release has unpacked the image.
+        size: the size of the unpacked layers in bytes. 0 if a release before 0.4.0 has unpacked the image.
     """
 
     digest: str
@@ -94,7 +94,7 @@ class Image:
 
     @property
     def owners(self) -> Path:
-        """The file with the owners that ``unpack`` could not set. Earlier releases did not write it."""
+        """The file with the owners that ``unpack`` could not set. Releases before 0.4.0 did not write it."""
         return self.root.with_name(_OWNERS)
 
 

@@ -186,8 +186,8 @@ class ContainerWorker:
         return ContainerSize.of(self._scope.pod, self.container)
 
     async def _until_outdated(self, run: ContainerInfo) -> None:
-        """Return when the container's image differs from that of a run. Runs of earlier releases may have no recorded
-        image. Such a run counts as up to date."""
+        """Return when the container's image differs from that of a run. Runs of releases before 0.4.0 may have no
+        recorded image. Such a run counts as up to date."""
         while run.image in ("", self.container.image):
             self._redefined.clear()
             await self._redefined.wait()

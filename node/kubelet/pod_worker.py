@@ -148,7 +148,7 @@ class PodWorker:
             grace_s, reason, message, disrupted = stops["pod"]
             self.stop(grace_s, failed_reason=reason, failed_message=message, disrupted=disrupted, is_urgent=True)
         if not any(owner.controller and owner.kind in _REPLICATED for owner in self.pod.metadata.ownerReferences):
-            # Pod templates with a deadline are refused today. Earlier releases accepted them, and ignored the deadline.
+            # Pod templates with a deadline are refused today. Releases before 0.3.0 accepted them, and ignored it.
             # If this agent applied the deadline, each replacement would be ended, too.
             self._watch_deadline()
         self._task = asyncio.get_running_loop().create_task(self._run())
@@ -455,7 +455,7 @@ class PodWorker:
 
     async def _make_sandbox(self) -> None:
         meta = self.pod.metadata
-        if (why := why_hostname_invalid(self.pod)) and not self._has_run:  # earlier releases started such pods
+        if (why := why_hostname_invalid(self.pod)) and not self._has_run:  # releases before 0.5.0 started such pods
             raise ContainerRuntimeError(NO_SANDBOX, why)
         if not self._has_run:
             self._scope.check_protections()

@@ -30,7 +30,7 @@ def save_record(layout: Layout, memory: SecretMemory, record: ContainerRecord) -
 
 
 def with_environment(layout: Layout, memory: SecretMemory, record: ContainerRecord) -> ContainerRecord:
-    """Complete a record that was read. Move the environment of an earlier release off the disk."""
+    """Complete a record that was read. Move the environment of a release up to 0.9.0 off the disk."""
     path = _path(layout, record)
     if record.env is None:
         return replace(record, env=read_json(path)) if is_in_memory(path.parent) else record

@@ -106,7 +106,7 @@ def _link(own_dir: Path, inside: str, links: Mapping[str, Path], *, mounted: boo
         put_link(links[outer], place, target)
         return
     # One volume is inside another. The link would be in the outer volume, where it would prevent the mount. Remove it,
-    # because older agents have created such links.
+    # because releases before 0.3.0 have created such links.
     link = links[outer] / place
     if link.is_symlink() and link.readlink() == target:
         link.unlink()

@@ -128,7 +128,7 @@ class KeeperLink:
         """
         files = [self._copies.pop(path)] if path in self._copies else []
         try:
-            with contextlib.suppress(OSError):  # an earlier release has started the run, or the disk has failed
+            with contextlib.suppress(OSError):  # a release before 0.8.0 has started the run, or the disk has failed
                 files.append(os.open(path, os.O_RDONLY))
                 await self._wait_for_lock(files[-1], pid)
             for file in files:

@@ -46,7 +46,7 @@ class LogTimes:
         self.is_cut_within_lines = bool(flags & _CUT_WITHIN_LINES)
         last, last_ns = self._mark(self._count - 1) if self._count else (self.base, 0)
         self.end = self.base + log.st_size
-        if self.end < last:  # the container has truncated its log, or an earlier release has rotated it
+        if self.end < last:  # the container has truncated its log, or a release before 0.5.0 has rotated it
             self.base, self.end = last, last + log.st_size
             self._write(0, self.base, flags)
         #: The first and the end position, and the time, of the mark that the last look-up has found.

@@ -1,8 +1,8 @@
 """Stores container logs in ``/var/log/pods``, with links to them in ``/var/log/containers``, as log collectors expect.
 
 The pod's directory in the agent's state directory contains a link to the logs. If the agent may not write to
-``/var/log``, the logs are only in the state directory. This is also the case for pods that an earlier release has
-started. The default runtime always has its logs there, and ``terminal_helper`` writes a copy for collectors.
+``/var/log``, the logs are only in the state directory. This is also the case for pods that a release before 0.4.0
+has started. The default runtime always has its logs there, and ``terminal_helper`` writes a copy for collectors.
 
 Another agent may use the same directories. So this module deletes only a directory to which the state directory has a
 link, and the links that lead into that directory. A kubelet deletes the directories of all pods that it does not know,

@@ -93,7 +93,7 @@ class PodNamespaces:
             choices: dict[str, int | str] = {IPC: "", SHARED_MEMORY: "host" if has_image else "", PIDS: ""}
             if not spec.hostIPC:
                 choices[IPC] = self._find(IPC, running, opened, NEW)
-                if choices[IPC] == "":  # an earlier release has started another container, with its own /dev/shm
+                if choices[IPC] == "":  # a release before 0.5.0 has started another container, with its own /dev/shm
                     choices[SHARED_MEMORY] = ""
                 elif has_image:
                     sharing = [one for one in running if one.shares_memory]

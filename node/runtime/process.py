@@ -310,7 +310,7 @@ class ProcessRuntime:
     async def _make_network(self, config: SandboxConfig) -> None:
         """Create a network for a pod if this machine supports it."""
         if self._find_program(config.uid) and not self._networks.has(config.uid):
-            return  # an older agent has started the pod's containers in the host's network
+            return  # a release before 0.4.0 has started the pod's containers in the host's network
         namespaces = await self._found_namespaces()
         if namespaces is not None and not await self._networks.check(namespaces.kind):
             sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}

@@ -39,7 +39,7 @@ class ContainerRecord:
     created_at_ms: int
     #: The environment of the container, for commands that run in it; None: it is unknown. See ``environments``.
     env: dict[str, str] | None = None
-    #: Earlier releases did not say whether the environment has values of Secrets.
+    #: Records of releases up to 0.9.0 do not say whether the environment has values of Secrets.
     env_has_secrets: bool = True
     #: The user, the group and further groups; empty: those of the agent.
     run_as: Sequence[int] = ()

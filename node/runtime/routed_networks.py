@@ -3,8 +3,8 @@
 Each pod has a network namespace, and a pair of veth interfaces connects it to the machine. So the pod sends from its
 own address, and all its packets pass the machine's filter for NetworkPolicies. No process carries them.
 
-The node's whole range is local to the machine, for pods of earlier releases, which bind their address there. The route
-to a pod is therefore in the table ``local``, where it wins as the longer prefix. As with ``network_helper``, only
+The node's whole range is local to the machine, for pods of releases before 0.5.0, which bind their address there. The
+route to a pod is therefore in the table ``local``, where it wins as the longer prefix. As with ``network_helper``, only
 127.0.0.0/16 is the pod's own loopback network, because the node's DNS server has another loopback address.
 
 A namespace lasts while the agent holds it open, or a process is in it. Then the kernel removes the interfaces and the
@@ -91,7 +91,7 @@ class RoutedNetworks:
             record = self._layout.routed_network(uid)
             if not record.exists():
                 continue
-            # After a downgrade, an earlier release may have restarted the pod's containers in another network.
+            # After a downgrade, a release before 0.5.0 may have restarted the pod's containers in another network.
             program = None if self._layout.pod_network(uid).exists() else self._find_program(uid)
             try:
                 namespace = open_network(program) if program is not None else None

@@ -30,7 +30,7 @@ def is_in_memory(volume: Volume) -> bool:
 
 def make_in_memory(directory: Path, pod: Pod, volume: Volume, *, keeps_reserve: bool = False) -> None:
     """Mount a file system on a volume's directory, unless it is mounted already. A volume with files stays on the disk,
-    because an earlier release has created it there. Raises OSError.
+    because a release before 0.4.0 has created it there. Raises OSError.
 
     With ``keeps_reserve``, a volume without a limit is smaller than the available memory. The kernel cannot free such
     files by killing a process, so it would kill innocent ones.

@@ -32,7 +32,7 @@ def has_shared_memory() -> bool:
 
 
 def make_in_shared_memory(layout: Layout, pod: Pod) -> None:
-    """Create the missing volumes of a pod. Those of an earlier release stay on the disk. Raises OSError."""
+    """Create the missing volumes of a pod. Those of releases up to 0.9.0 stay on the disk. Raises OSError."""
     for volume in filter(is_in_memory, pod.spec.volumes):
         link = layout.volume(pod.metadata.uid, volume.name)
         if link.is_symlink() and not _is_ours(link.readlink().parent):

@@ -7,8 +7,8 @@ Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod
 files are replaced atomically, in the same way as in Kubernetes. ``NAME`` is a link to ``..data/NAME``, and
 ``..data`` is a link to the directory of the current version. An update changes only the link ``..data``.
 
-Volumes with Secrets, tokens or keys are in memory, so they need the API again after a reboot. Earlier releases wrote
-them to the disk. Invariant: such a copy is deleted only when its new content is at hand, and no container has it.
+Volumes with Secrets, tokens or keys are in memory, so they need the API again after a reboot. Releases up to 0.9.0
+wrote them to the disk. Invariant: such a copy is deleted only when its new content is at hand, and no container has it.
 """
 
 from __future__ import annotations
@@ -223,7 +223,7 @@ class PodVolumes:
         _update(directory, files, pod, volume)
 
     async def _is_used_on_disk(self, pod: Pod, directory: Path) -> bool:
-        """Whether a running container may have the copy of a volume that an earlier release wrote to the disk."""
+        """Whether a running container may have the copy of a volume that a release up to 0.9.0 wrote to the disk."""
         if not self._secret_memory.is_available or not _is_written(directory) or secret_memory.is_in_memory(directory):
             return False
         return await asyncio.to_thread(secret_memory.has_mounts_of, self._layout.pod(pod.metadata.uid))
@@ -270,7 +270,7 @@ class PodVolumes:
         """Update the existing volumes of a pod. Content that cannot be read now stays unchanged. Raises OSError."""
         for volume in pod.spec.volumes:
             directory = self._layout.volume(pod.metadata.uid, volume.name)
-            if claim := claim_name(pod, volume):  # an earlier release may have started the pod
+            if claim := claim_name(pod, volume):  # a release before 0.8.0 may have started the pod
                 self._note_claim(pod, claim, directory)
             elif _is_made_of_objects(volume) and _is_written(directory):
                 with contextlib.suppress(ContainerConfigError):
@@ -599,7 +599,7 @@ def _holds(current: Path, files: Mapping[str, _File], gid: int | None) -> bool:
 
 
 def _link(place: Path, target: str) -> None:
-    """Create a link, and replace an existing file or directory. Earlier releases created plain files and
+    """Create a link, and replace an existing file or directory. Releases before 0.3.0 created plain files and
     directories."""
     if place.is_dir() and not place.is_symlink():
         remove_tree(place)

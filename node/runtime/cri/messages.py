@@ -289,7 +289,7 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
         seccomp=_seccomp(requested_profile(pod, container), seccomp_dir),
     )
     profile = app_armor_profile(pod.metadata.annotations, pod.spec, container)
-    if profile.type and has_app_armor():  # without AppArmor, only a pod of an earlier release gets here
+    if profile.type and has_app_armor():  # without AppArmor, only a pod of a release up to 0.9.0 gets here
         kind = cri.SecurityProfile.ProfileType.Value(profile.type)
         context.apparmor.CopyFrom(cri.SecurityProfile(profile_type=kind, localhost_ref=profile.localhostProfile))
     uid, gid = _own_or_pods(pod, container, "runAsUser"), _own_or_pods(pod, container, "runAsGroup")

@@ -94,7 +94,7 @@ _UNKNOWN_EXIT_CODE: Final = 137
 _SYSTEMD_PARENT: Final = "quarterdeck.slice"
 #: This file exists if the machine has only control groups of version 2.
 _UNIFIED_GROUPS: Final = Path("/sys/fs/cgroup/cgroup.controllers")
-#: The grace period of containers from earlier releases. It is Kubernetes' default.
+#: The grace period of containers that a release before 0.4.0 has started. It is Kubernetes' default.
 _GRACE_S: Final = 30.0
 #: The longest time that a stopping agent waits for current calls.
 _CLOSE_S: Final = 10.0
@@ -751,7 +751,7 @@ class CriRuntime:
         return run.info
 
     def _last_words(self, info: ContainerInfo) -> Path:
-        """Return the file of a container's termination message. Earlier releases stored it beside the log."""
+        """Return the file of a container's termination message. Releases before 0.4.0 stored it beside the log."""
         path = self._layout.last_words(info.pod_uid, info.name, info.attempt)
         return path if path.exists() else info.log_path.with_suffix(path.suffix)
 

@@ -32,7 +32,7 @@ def profile_path(requested: SeccompProfile, directory: Path) -> Path:
 
 def filter_of(pod: Pod, container: Container, directory: Path) -> bytes:
     """Return the BPF program for a container; empty: the container is unconfined. Without libseccomp, the agent has
-    refused a pod with a profile, unless an earlier release has started that pod. Raises CreateError."""
+    refused a pod with a profile, unless a release up to 0.9.0 has started that pod. Raises CreateError."""
     requested, context = requested_profile(pod, container), container.securityContext
     if requested.type not in ("RuntimeDefault", "Localhost") or context.privileged or not library.is_available():
         return b""
