@@ -7,7 +7,7 @@ them.
 - Values under /registry that are not valid objects, stored through the etcd API.
 
 One seed determines all of them. They are in a namespace and under names of their own, so that undoing finds all of
-them.
+them. A user's list fails while it contains an invalid value, so the lists of other namespaces must contain none.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ _POLL_S: Final = 0.1
 #: Path under /registry, API version and kind. Jobs, Secrets and CustomResourceDefinitions are stored as JSON. The other
 #: kinds are stored as protobuf messages.
 _PLACES: Final = (
-    ("pods/default", "v1", "Pod"),
-    ("replicasets/default", "apps/v1", "ReplicaSet"),
-    ("deployments/default", "apps/v1", "Deployment"),
-    ("services/specs/default", "v1", "Service"),
-    ("endpointslices/default", "discovery.k8s.io/v1", "EndpointSlice"),
+    ("pods/{namespace}", "v1", "Pod"),
+    ("replicasets/{namespace}", "apps/v1", "ReplicaSet"),
+    ("deployments/{namespace}", "apps/v1", "Deployment"),
+    ("services/specs/{namespace}", "v1", "Service"),
+    ("endpointslices/{namespace}", "discovery.k8s.io/v1", "EndpointSlice"),
     ("minions", "v1", "Node"),
-    ("jobs/default", "batch/v1", "Job"),
-    ("secrets/default", "v1", "Secret"),
+    ("jobs/{namespace}", "batch/v1", "Job"),
+    ("secrets/{namespace}", "v1", "Secret"),
     ("apiextensions.k8s.io/customresourcedefinitions", "apiextensions.k8s.io/v1", "CustomResourceDefinition"),
 )
 _DEPTH: Final = 50_000
@@ -122,7 +122,8 @@ def values(token: str, count: int, rand: Rand) -> dict[bytes, bytes]:
 
 
 def _keys(token: str, count: int) -> list[bytes]:
-    return [f"/registry/{_PLACES[n % len(_PLACES)][0]}/{token}-{n}".encode() for n in range(count)]
+    folders = [folder.format(namespace=token) for folder, _, _ in _PLACES]
+    return [f"/registry/{folders[n % len(folders)]}/{token}-{n}".encode() for n in range(count)]
 
 
 def _message(api_version: str, kind: str, name: str, more: bytes = b"") -> bytes:

@@ -18,6 +18,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.client.etcd_client import Failed
 from controlplane.kube.encoding.unstructured import from_stored
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.cluster import Cluster
 from tests.unit.chaos.faults import rig
 
@@ -42,7 +43,8 @@ async def test_all_of_it_is_stored_and_none_of_it_stays(on: TestCluster) -> None
     facts = await fault.inject(on, injection)
     assert facts == {"poison": {"objects": 12, "definitions": 1, "values": 36}, "bit": True}
     stored = await keys(on, token)
-    assert len([key for key in stored if key.startswith("/registry/pods/default/")]) == 4
+    assert len([key for key in stored if key.startswith(f"/registry/pods/{token}/")]) == 4
+    assert (await on.client.list(Pod, namespace="default")).items == []  # the experiment observes the workload
     assert f"/registry/namespaces/{token}" in stored
     for _ in range(2):  # an undo step may run twice
         await fault.undo(on, injection.undo[0])
