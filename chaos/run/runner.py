@@ -54,6 +54,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.base.files.private_files import write_private_text
 from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.processes.process import GcTuning
 from controlplane.base.rand import SystemRand
 from controlplane.client import NotFoundError
 from controlplane.client.etcd_client import Acknowledged, prefix_end
@@ -327,6 +328,10 @@ class _Runner:
         with Recorder(self._folder / "history.jsonl", header, self._clock) as recorder:
             try:
                 async with AsyncExitStack() as stack:
+                    # A full collection would stop the load for longer than the pauses that it has to measure.
+                    collector = GcTuning(self._clock)
+                    collector.start()
+                    stack.callback(collector.stop)
                     if self.monitoring is not None:
                         self._monitor = await stack.enter_async_context(monitored(cluster, recorder, self.monitoring))
                     lookout = await stack.enter_async_context(
