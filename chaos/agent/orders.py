@@ -21,8 +21,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos.agent.config import ChaosAgentConfig, ProcessConfig
+from chaos.cluster.cpu_groups import CpuGroup
+from chaos.cluster.memory_hogs import MemoryHogs
 from chaos.cluster.undo import FaultError
-from chaos.faults.resources import CpuGroup, MemoryHogs
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.files.atomic_files import replace_file

@@ -13,25 +13,21 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
-import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
-import psutil
-
 from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.cpu_groups import PREFIX, CpuGroup
+from chaos.cluster.memory_hogs import MemoryHogs
 from chaos.cluster.remote import RemoteCluster
 from chaos.cluster.selectors import TargetError
-from chaos.cluster.undo import JSON, FaultError, Injection, Undo
+from chaos.cluster.undo import JSON, Injection, Undo
 from chaos.faults.fault import Fault, integer, known
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.local.processes import Processes
 from controlplane.local.procfs import stat_of
 
-__all__ = ["FAULTS", "HOG", "PREFIX", "CpuGroup", "MemoryHogs"]
+__all__ = ["FAULTS"]
 
 _PERIOD_S: Final = 0.1
 
@@ -180,162 +176,3 @@ def _running(cluster: TestCluster, name: str) -> int:
     if pid is None:
         raise TargetError(f"{name} is not running now, so it cannot be throttled")
     return int(pid)
-
-
-# -- control groups ----------------------------------------------------------------------------------------------------
-# Each token has its own group, which is created inside the current group of the process. So the process keeps its other
-# limits and can be moved back. The group is found again by its name. Version 2 is not used: there a process is in only
-# one group for all controllers, so moving it would take it away from its service manager.
-
-
-#: Prefix of the names of all groups that are created here.
-PREFIX: Final = "qd-"
-
-_PERIOD_US: Final = 100_000
-_ROOT: Final = Path("/sys/fs/cgroup/cpu")
-
-
-class CpuGroup:
-    """A control group that limits its processes to a share of one processor. Methods raise FaultError if the kernel
-    refuses.
-
-    Args:
-        token: name of the group, which begins with :data:`PREFIX`.
-    """
-
-    def __init__(self, token: str) -> None:
-        if not token.startswith(PREFIX):
-            raise ConfigError(f"control group {token!r}: the name must begin with {PREFIX}")
-        self._token = token
-
-    @staticmethod
-    def missing() -> str | None:
-        """Return the reason why control groups cannot be used here, or None if they can."""
-        if os.geteuid() != 0:
-            return "control groups need root"
-        if not (_ROOT / "cpu.cfs_quota_us").exists() and not (_ROOT / "cgroup.procs").exists():
-            return "this machine has no control groups of version 1 for the processor"
-        return None if os.access(_ROOT, os.W_OK) else "control groups are read-only here"
-
-    def throttle(self, pids: Sequence[int], percent: int) -> None:
-        """Limit these processes to some percent of one processor. Processes of the same group share that limit.
-
-        Raises:
-            FaultError: the kernel refused, or a process is already in another such group. A group inside that one could
-                not get more processor time, and the outer group could not be removed first.
-        """
-        quota = max(1000, _PERIOD_US * percent // 100)
-        try:
-            for pid in pids:
-                now = _ROOT / _path_of(pid).lstrip("/")
-                if now.name.startswith(PREFIX) and now.name != self._token:
-                    raise FaultError(f"process {pid} is throttled already, by {now.name}: heal that first")
-                group = now if now.name == self._token else now / self._token
-                group.mkdir(exist_ok=True)
-                (group / "cpu.cfs_period_us").write_text(str(_PERIOD_US))
-                (group / "cpu.cfs_quota_us").write_text(str(quota))
-                (group / "cgroup.procs").write_text(str(pid))
-        except OSError as error:
-            raise FaultError(f"control group {self._token}: {error.strerror or error}") from error
-
-    def throttled(self) -> int:
-        """Return in how many periods the processes wanted more time than they got."""
-        lines = [line for group in self._groups() for line in (group / "cpu.stat").read_text().splitlines()]
-        return sum(int(line.split()[1]) for line in lines if line.startswith("nr_throttled "))
-
-    def release(self) -> None:
-        """Move the processes back to their previous groups and remove the groups. This can be repeated."""
-        try:
-            for group in self._groups():
-                for pid in (group / "cgroup.procs").read_text().split():
-                    try:
-                        (group.parent / "cgroup.procs").write_text(pid)
-                    except ProcessLookupError:
-                        pass  # the process ended meanwhile
-                group.rmdir()
-        except OSError as error:
-            raise FaultError(f"control group {self._token}: {error.strerror or error}") from error
-
-    def _groups(self) -> list[Path]:
-        return [Path(folder) / self._token for folder, names, _ in os.walk(_ROOT) if self._token in names]
-
-
-def _path_of(pid: int) -> str:
-    """Return the control group that a process is in now. Raises OSError."""
-    lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        if "cpu" in controllers.split(","):
-            return path
-    return "/"
-
-
-# -- memory ------------------------------------------------------------------------------------------------------------
-# A process takes memory and keeps it in use: at most half of the available memory, and for at most one hour. Local runs
-# and chaos agents both use this code. All functions here block.
-
-
-MIB: Final = 1 << 20
-#: Largest share of the available memory that is taken.
-_SHARE_MAX: Final = 0.5
-_FILLED_S: Final = 30.0
-_POLL_S: Final = 0.1
-#: The program writes to every page once a second, with a single slice assignment. A Python loop over half a gigabyte
-#: would also use a whole processor, but this fault is about memory only.
-HOG: Final = """
-import os, sys, time
-held = bytearray(int(sys.argv[1]))
-ends = time.monotonic() + 3600
-turn = 0
-while time.monotonic() < ends and os.path.exists(sys.argv[2]):
-    turn = (turn + 1) % 256
-    held[::4096] = bytes([turn]) * len(range(0, len(held), 4096))
-    print("filled", flush=True)
-    time.sleep(1)
-"""
-
-
-class MemoryHogs:
-    """The memory-consuming processes of one folder, by token. Another process can find them again. They end when the
-    folder is deleted."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._processes = Processes(folder, folder)
-
-    @staticmethod
-    def refusal(mib: int) -> str | None:
-        """Return the reason why this amount of memory cannot be taken now, or None if it can."""
-        available = int(psutil.virtual_memory().available)
-        if mib * MIB <= available * _SHARE_MAX:
-            return None
-        return f"{mib} MiB of memory: only {available // MIB} MiB are available, and at most half of that may be used"
-
-    def take(self, token: str, mib: int) -> None:
-        """Take memory, and return when it is in use.
-
-        Raises:
-            FaultError: the amount is too large, or the memory could not be allocated.
-        """
-        if (why := self.refusal(mib)) is not None:
-            raise FaultError(why)
-        argv = [sys.executable, "-c", HOG, str(mib * MIB), str(self._folder.resolve())]
-        self._processes.start(token, argv, env={}, cwd=Path("/"))
-        deadline_s = time.monotonic() + _FILLED_S
-        while "filled" not in self._processes.log_tail(token):
-            if time.monotonic() > deadline_s or self._processes.pid(token) is None:
-                raise FaultError(f"allocating {mib} MiB of memory failed: {self._processes.log_tail(token)}")
-            time.sleep(_POLL_S)
-
-    def taken(self, token: str) -> int:
-        """Return how many MiB the process holds now."""
-        pid = self._processes.pid(token)
-        try:
-            return int(psutil.Process(pid).memory_info().rss) // MIB if pid is not None else 0
-        except psutil.NoSuchProcess:
-            return 0
-
-    def release(self, token: str) -> None:
-        """Free the memory. This can be repeated."""
-        self._processes.stop([token])
-        self._processes.log_path(token).unlink(missing_ok=True)

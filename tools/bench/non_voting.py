@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import cycle, islice
 from typing import Final
 
-from chaos.faults.resources import PREFIX, CpuGroup
+from chaos.cluster.cpu_groups import PREFIX, CpuGroup
 from controlplane.client.members_client import MembersClient
 from tools.bench import api
 from tools.bench.apiserver import ApiFront, of_replicas, working

@@ -13,9 +13,9 @@ import psutil
 import pytest
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.memory_hogs import HOG
 from chaos.cluster.selectors import TargetError
 from chaos.faults import fault_named
-from chaos.faults.resources import HOG
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from tests.unit.chaos.faults import rig

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.cluster.cpu_groups import CpuGroup
 from chaos.cluster.undo import FaultError
-from chaos.faults.resources import CpuGroup
 from controlplane.base.errors import ConfigError
 
 
