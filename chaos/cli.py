@@ -27,6 +27,8 @@ from chaos.app.cli import app
 from chaos.cluster import machine_cluster
 from chaos.cluster.choice import TargetChoice
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.remote import RemoteCluster
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import only_one
@@ -175,9 +177,9 @@ def _choice(context: click.Context, namespace: str, workloads: Sequence[str], ur
     return TargetChoice(namespace or settings_of(context).namespace, tuple(workloads), tuple(urls))
 
 
-async def _found(choice: TargetChoice, local: LocalCluster | None) -> Target:
+async def _found(choice: TargetChoice, driver: ClusterDriver | None) -> Target:
     """Find the target, and say what it is unless it is the default."""
-    target = DEFAULT_TARGET if local is None else await choice.on(local)
+    target = DEFAULT_TARGET if driver is None else await choice.on(driver)
     if not target.is_default:
         _note(f"target: {target}")
     return target
@@ -239,7 +241,7 @@ async def demo(
     brief = BriefProgress(planned, err.print)
     found = await interruptible(
         run_experiments(
-            cluster, _patient(planned, slack), name="demo", seed=_chosen(seed), rates=_rates(rate, slack),
+            LocalDriver(cluster), _patient(planned, slack), name="demo", seed=_chosen(seed), rates=_rates(rate, slack),
             say=timed_printer(err) if verbose else brief, display=Display(err, lambda: brief.step),
         )
     )  # fmt: skip
@@ -359,22 +361,22 @@ async def run(
     if on_machines:
         machine_cluster.check_possible(on_machines[0])
     with ExitStack() as stack:
-        local = stack.enter_context(reached(settings, agents)) if len(on_machines) < len(chosen) else None
-        if every and local is not None:
-            chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
-        target = await _found(choice, local)
+        driver = stack.enter_context(reached(settings, agents)) if len(on_machines) < len(chosen) else None
+        if every and driver is not None:
+            chosen = [e for e in chosen if e.settings.store in ("", driver.spec.store_kind)]
+        target = await _found(choice, driver)
         _warn_of_ignored_keys(chosen, target)
         for each in chosen:
             if each.settings.alerts and monitoring is None and each.name not in experiments.names():
                 _note(f"warning: {each.name}: its alerts are judged only with --prometheus")
-        if is_dry and local is not None:
-            await _show_plans(local, chosen, _chosen(seed), target, output)
+        if is_dry and driver is not None:
+            await _show_plans(driver, chosen, _chosen(seed), target, output)
             return
         chosen = _patient((retargeted(each, target) for each in chosen), slack)
 
-        def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[LocalCluster]:
-            if local is not None and not each.settings.machines:
-                return nullcontext(local)
+        def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[ClusterDriver]:
+            if driver is not None and not each.settings.machines:
+                return nullcontext(driver)
             root, is_fleet = _machines_root(settings), "fleet" in each.settings.workload
             return temporary_machines(root, each.settings.machines, release=release or "", say=say, is_fleet=is_fleet)
 
@@ -386,20 +388,20 @@ async def run(
 
 
 async def _show_plans(
-    local: LocalCluster, chosen: Sequence[Experiment], seed: int, target: Target, output: str
+    driver: ClusterDriver, chosen: Sequence[Experiment], seed: int, target: Target, output: str
 ) -> None:
     plans = []
     click.echo(f"seed {seed}", err=output == "json")
     for each in chosen:
         _warn_of_few_cores(each)
-        click.echo(text := await dry_run(local, each, seed, target), err=output == "json")
+        click.echo(text := await dry_run(driver, each, seed, target), err=output == "json")
         plans.append({"name": each.name, "steps": [line.strip() for line in text.splitlines()[1:]]})
     if output == "json":
         print_json({"seed": seed, "experiments": plans})
 
 
 async def _play(
-    cluster_for: Callable[[Experiment, Callable[[str], None]], AbstractAsyncContextManager[LocalCluster]],
+    cluster_for: Callable[[Experiment, Callable[[str], None]], AbstractAsyncContextManager[ClusterDriver]],
     chosen: Sequence[Experiment],
     seed: int,
     repeat: int,
@@ -489,7 +491,7 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
                 found = await faults_here(remote)
         else:
             found = await faults_here(
-                settings.local() if LocalCluster.exists(settings.folder or Path(FOLDER)) else None
+                LocalDriver(settings.local()) if LocalCluster.exists(settings.folder or Path(FOLDER)) else None
             )
         click.echo(_json([asdict(each) for each in found]) if output == "json" else faults_as_table(found))
         return
@@ -519,7 +521,7 @@ async def describe(context: click.Context, /, name: str, output: str, **applicat
     experiment, choice = experiments.read(name, catalogue(), allow_commands=True), _choice(context, **application)
     target = DEFAULT_TARGET
     if choice.names_application and not experiment.settings.machines:
-        target = await _found(choice, settings_of(context).local())
+        target = await _found(choice, LocalDriver(settings_of(context).local()))
     _warn_of_ignored_keys([experiment], target)
     experiment = retargeted(experiment, target)
     needed = needed_machine(experiment)
@@ -727,14 +729,14 @@ def running(settings: CliSettings) -> LocalCluster:
 
 
 @contextmanager
-def reached(settings: CliSettings, agents: str, *, whole: bool = True) -> Iterator[LocalCluster]:
+def reached(settings: CliSettings, agents: str, *, whole: bool = True) -> Iterator[ClusterDriver]:
     """Open the local cluster, or the cluster of the given chaos agents. If ``whole``, all its processes must run.
 
     Raises:
         ConfigError: there is no cluster, or some of its processes do not run.
     """
     if not agents:
-        yield running(settings) if whole else settings.local()
+        yield LocalDriver(running(settings) if whole else settings.local())
         return
     credentials = settings.credentials()
     if credentials is None:

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from chaos.app.discovery import UrlRoute
 from chaos.app.obstacles import NotWorkingError
 from chaos.app.pod_reports import REPORTS_MAX, behind_service
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import Capability, ClusterDriver
 from chaos.cluster.target import TargetUrl
 from chaos.judge.urls import shown_url, shown_urls
 from chaos.workload.application import manifest
@@ -23,7 +23,6 @@ from controlplane.client import GrpcClient, NotFoundError
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import INGRESSES, addresses_of
 from controlplane.pb.k8s.core_v1_pb2 import Service
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["UrlFinder"]
 
@@ -40,8 +39,8 @@ _OTHER_PROTOCOL: Final = (400, 415, 426)
 class UrlFinder:
     """Locates and tries the URLs of an application. ``notes`` receives sentences about the guesses that failed."""
 
-    def __init__(self, local: LocalCluster, client: GrpcClient, slack: float) -> None:
-        self._local, self._client, self._slack = local, client, slack
+    def __init__(self, driver: ClusterDriver, client: GrpcClient, slack: float) -> None:
+        self._driver, self._client, self._slack = driver, client, slack
         self.notes: list[str] = []
         self._shown: dict[str, str] = {}
 
@@ -101,7 +100,7 @@ class UrlFinder:
             url = await self.locate(route)
         except (NotWorkingError, NotFoundError) as error:
             return str(error)
-        return (await unanswered_urls([url], self._local, 2 * self._slack, times=3)).get(url.url, url)
+        return (await unanswered_urls([url], self._driver, 2 * self._slack, times=3)).get(url.url, url)
 
     async def _described(self, failures: Sequence[tuple[UrlRoute, str]], *, are_guessed: bool) -> str:
         lines = [
@@ -113,12 +112,12 @@ class UrlFinder:
 
     async def locate(self, route: UrlRoute) -> TargetUrl:
         """Find the address for a route. Raises NotWorkingError or NotFoundError if it has none yet."""
-        machines, url = self._local if isinstance(self._local, MachineCluster) else None, route.url
-        if route.ingress and machines is not None:
+        address, url = self._driver.address, route.url
+        if route.ingress and address:
             namespace, name = route.ingress.split("/")
-            if machines.address not in addresses_of(await self._client.get(INGRESSES, name, namespace=namespace)):
+            if address not in addresses_of(await self._client.get(INGRESSES, name, namespace=namespace)):
                 raise NotWorkingError(f"the Ingress {route.ingress} has no address")
-            return TargetUrl(url, (machines.address, 443 if urlsplit(url).scheme == "https" else 80), route.service)
+            return TargetUrl(url, (address, 443 if urlsplit(url).scheme == "https" else 80), route.service)
         if not route.service:
             raise NotWorkingError("its backend is not a Service")
         if route.ingress or route.path:  # no Gateway runs, and a local cluster's Ingress has no lasting address
@@ -130,7 +129,7 @@ class UrlFinder:
             raise NotWorkingError(f"the Service {route.service} has no port {route.port}")
         if service.spec.clusterIP == "None":
             service = await self._with_address(service)
-        if machines is None:
+        if not self._driver.can(Capability.POD_NETWORKS):
             return TargetUrl(url, on_host(service.spec.clusterIP, port), route.service, path=route.path)
         return TargetUrl(url, (service.spec.clusterIP, port), route.service, inside=True, path=route.path)
 

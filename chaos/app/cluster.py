@@ -16,6 +16,8 @@ from typing import Final
 from chaos.app.confinement import confine_machines
 from chaos.cluster import machine_cluster
 from chaos.cluster.cluster import run_in_thread
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import only_one
 from chaos.faults.namespaces import DISPOSABLE
@@ -98,7 +100,7 @@ def _refuse_foreign_files(root: Path) -> None:
 @asynccontextmanager
 async def temporary_cluster(
     root: Path, nodes: ClusterSize, *, on_machines: bool, has_images: bool, say: Callable[[str], None]
-) -> AsyncIterator[LocalCluster]:
+) -> AsyncIterator[ClusterDriver]:
     """Start a cluster in a folder of :func:`own_folder`, and remove it at the end, also after an error or Ctrl-C. Its
     agents read the archives in ``root/images``. Its nodes may not be Ready yet.
 
@@ -109,7 +111,7 @@ async def temporary_cluster(
     try:
         if machines is None:
             say(f"starting a local cluster with {nodes.count} nodes")
-            yield await run_in_thread(_start_local, root, nodes)
+            yield LocalDriver(await run_in_thread(_start_local, root, nodes))
         else:
             say(f"setting up {nodes.count} machines")
             await run_in_thread(machines.build, disks_in_memory=not has_images)

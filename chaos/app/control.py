@@ -13,7 +13,6 @@ from pathlib import Path
 import psutil
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.observe import processes_of_pods
 from chaos.cluster.workloads import list_messages, workload_of
 from chaos.history import History, Recorder, load
 from chaos.judge.control import background_errors
@@ -68,7 +67,7 @@ async def find_unreached(cluster: TestCluster) -> tuple[list[str], list[str]]:
     """Return the workloads and the Services that neither the control's requests nor the check reached. Raises
     ApiError."""
     pods, services = await list_messages(cluster.client, Pod), await list_messages(cluster.client, Service)
-    groups = await asyncio.to_thread(processes_of_pods, cluster.local)
+    groups = await asyncio.to_thread(cluster.driver.pod_processes)
     connections = await asyncio.to_thread(connections_of, [pid for own in groups.values() for pid in own])
     seen = pods, services, {url.service for url in cluster.target.urls}, connections
     own = {str(name) for name in cluster.target.workloads}

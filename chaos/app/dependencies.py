@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.proxies import FaultLease
 from chaos.cluster.target import Target
 from chaos.cluster.workloads import MESSAGES, list_messages, workload_of
@@ -15,7 +16,6 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.client import ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["find_dependencies", "replace_restarted"]
 
@@ -24,13 +24,13 @@ _GONE_S: Final = 30.0
 
 
 async def find_dependencies(
-    local: LocalCluster, client: ApiClient, target: Target, watch: FaultLease, notes: list[str],
+    driver: ClusterDriver, client: ApiClient, target: Target, watch: FaultLease, notes: list[str],
     entrances: Collection[str] = (),
 ) -> list[Dependency]:  # fmt: skip
     """Request the URLs, and return the calls that ``watch`` has seen. Name the other Services in ``notes``, except
     those for calls from outside: the ``entrances``, and those with a node port."""
     for _ in range(_ROUNDS):
-        await unanswered_urls(target.urls, local)
+        await unanswered_urls(target.urls, driver)
         await SystemClock().sleep(_PAUSE_S)
     await watch.renew()
     await watch.end()

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 from yarl import URL
 
-from chaos.cluster.observe import processes_of_pods
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.target import TargetUrl
 from chaos.cluster.workloads import list_messages, workload_of
 from chaos.workload.objects import workload_facts
@@ -21,16 +21,15 @@ from chaos.workload.stores import is_scratch
 from controlplane.base.formats.text import printable
 from controlplane.client import ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["observed_facts", "written_files"]
 
 
 async def observed_facts(
-    local: LocalCluster, client: ApiClient, urls: Sequence[TargetUrl]
+    driver: ClusterDriver, client: ApiClient, urls: Sequence[TargetUrl]
 ) -> dict[str, dict[str, Any]]:
     """Return ``Target.facts`` for all workloads. Raises ApiError."""
-    groups, services = await asyncio.to_thread(processes_of_pods, local), await list_messages(client, Service)
+    groups, services = await asyncio.to_thread(driver.pod_processes), await list_messages(client, Service)
     facts: dict[str, dict[str, Any]] = {}
     for pod in (await client.list(Pod)).items:
         own = facts.setdefault(str(workload_of(pod)), {})

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlsplit, urlunsplit
 
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.machine_cluster import require_machines
 from chaos.cluster.target import TargetUrl
 from controlplane.base.errors import QuarterdeckError
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["gateway", "qd_environment"]
 
@@ -30,14 +30,14 @@ _HOP_HEADERS: Final = (b"connection:", b"proxy-connection:")
 
 
 @asynccontextmanager
-async def gateway(local: LocalCluster, first: TargetUrl | None, locate: Locate) -> AsyncIterator[dict[str, str]]:
+async def gateway(driver: ClusterDriver, first: TargetUrl | None, locate: Locate) -> AsyncIterator[dict[str, str]]:
     """Serve the gateway, and yield the environment variables that lead a program to it. ``locate`` finds the address of
     a URL, and raises QuarterdeckError if the application does not serve it."""
     clients: set[asyncio.Task[None]] = set()
 
     async def forward(client: _Streams) -> None:
         if first is not None:
-            await _relay(client, await _connect(local, first))
+            await _relay(client, await _connect(driver, first))
 
     async def listen(serve: Callable[[_Streams], Awaitable[None]]) -> asyncio.Server:
         async def handle(client: _Streams) -> None:
@@ -51,9 +51,9 @@ async def gateway(local: LocalCluster, first: TargetUrl | None, locate: Locate) 
 
         return await asyncio.start_server(accept, "127.0.0.1", 0)
 
-    with closing(await listen(partial(_proxy, local, locate))) as proxy, closing(await listen(forward)) as direct:
+    with closing(await listen(partial(_proxy, driver, locate))) as proxy, closing(await listen(forward)) as direct:
         through, address = (f"127.0.0.1:{one.sockets[0].getsockname()[1]}" for one in (proxy, direct))
-        own = ",".join(dict.fromkeys(["127.0.0.1", *(one.rpartition(":")[0] for one in local.spec.endpoints)]))
+        own = ",".join(dict.fromkeys(["127.0.0.1", *(one.rpartition(":")[0] for one in driver.spec.endpoints)]))
         proxies = {"http_proxy": f"http://{through}", "https_proxy": f"http://{through}", "no_proxy": own}
         proxies |= {name.upper(): value for name, value in proxies.items()}
         try:
@@ -64,17 +64,17 @@ async def gateway(local: LocalCluster, first: TargetUrl | None, locate: Locate) 
             await asyncio.gather(*clients, return_exceptions=True)
 
 
-def qd_environment(local: LocalCluster) -> dict[str, str]:
+def qd_environment(driver: ClusterDriver) -> dict[str, str]:
     """Return the variables that point ``qd`` at this cluster. Without them, ``qd`` in a check would use the user's
     running cluster."""
-    admin = local.pki.admin.absolute()
+    admin = driver.pki.admin.absolute()
     return {
-        "QD_FOLDER": str(local.root.absolute()), "QD_ENDPOINTS": ",".join(local.spec.endpoints),
+        "QD_FOLDER": str(driver.root.absolute()), "QD_ENDPOINTS": ",".join(driver.spec.endpoints),
         "QD_CACERT": str(admin.ca), "QD_CERT": str(admin.cert), "QD_KEY": str(admin.key),
     }  # fmt: skip
 
 
-async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:
+async def _proxy(driver: ClusterDriver, locate: Locate, client: _Streams) -> None:
     """Serve one request or one tunnel."""
     reader, writer = client
     line, *headers = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")[:-2]
@@ -82,7 +82,7 @@ async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:
         method, target, version = line.decode().split()
         scheme = "https" if target.endswith(":443") else "tcp"
         url = await locate(f"{scheme}://{target}" if method == "CONNECT" else target)
-        server = await _connect(local, url)
+        server = await _connect(driver, url)
     except (QuarterdeckError, OSError, ValueError) as error:
         body = f"qd chaos app: {str(error) or 'no connection in time'}\n".encode()
         writer.write(
@@ -100,10 +100,11 @@ async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:
     await _relay(client, server)
 
 
-async def _connect(local: LocalCluster, url: TargetUrl) -> _Streams:
+async def _connect(driver: ClusterDriver, url: TargetUrl) -> _Streams:
     assert url.address is not None  # the URLs of an application are reached without DNS
-    if url.inside and isinstance(local, MachineCluster):
-        sock = local.socket_in_pod(local.present()[0])
+    if url.inside:
+        machines = require_machines(driver)
+        sock = machines.socket_in_pod(machines.present()[0])
     else:
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:

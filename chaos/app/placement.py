@@ -13,7 +13,6 @@ from functools import partial
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.run.steady_state import SteadyState
 from controlplane.base.loop.cancellation import keep_cancellation
@@ -73,14 +72,14 @@ async def restore_placement(cluster: TestCluster, steady_state: SteadyState, fir
 async def move_address_from(cluster: TestCluster, steady_state: SteadyState, node: str) -> None:
     """If a machine has the cluster's address, cordon it until another one has the address. A drain would move the
     address too, and end its connections whatever the manifests say. Raises like :func:`restore_placement`."""
-    local = cluster.local
-    if not isinstance(local, MachineCluster) or node not in await run_in_thread(local.holders):
+    driver = cluster.driver
+    if node not in await run_in_thread(driver.holders):
         return
-    cluster.say(f"moving the address {local.address} away from {node}")
+    cluster.say(f"moving the address {driver.address} away from {node}")
     deadline_s = cluster.clock.monotonic() + _SCHEDULED_S
     try:
         await _cordon(cluster, {node}, True)
-        while await run_in_thread(local.holders) in ([], [node]) and cluster.clock.monotonic() < deadline_s:
+        while await run_in_thread(driver.holders) in ([], [node]) and cluster.clock.monotonic() < deadline_s:
             await cluster.clock.sleep(_SEEN_S)
         await steady_state.wait()
     finally:

@@ -36,6 +36,8 @@ from chaos.app.volumes import with_own_volumes
 from chaos.causes import AppResult, TrialCause, explain
 from chaos.causes.advice import split_evidence
 from chaos.causes.cause import short
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.local import require_local
 from chaos.cluster.proxies import ALL_PODS, FaultLease
 from chaos.cluster.target import Target
 from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, workload_of
@@ -46,7 +48,6 @@ from chaos.judge.urls import described_failures, shown_urls
 from chaos.judge.verdict import judge_history
 from chaos.report import write_all
 from chaos.run import runner
-from chaos.run.commands import cluster_environment
 from chaos.workload.load import Rates
 from chaos.workload.objects import workload_facts
 from chaos.workload.urls import URLS_MAX, unanswered_urls
@@ -58,7 +59,6 @@ from controlplane.client import GrpcClient
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.faults.hosts import missing as hosts_missing
 from node.faults.orders import RELAY_HEADLESS, FaultOrder
 
@@ -189,25 +189,26 @@ async def _start_and_play(
         try:
             async with asyncio.timeout(min(deadline_s - time.monotonic(), 1e9)):
                 has_images = await provide([name for one in parts for name in one.images])
-                local = await stack.enter_async_context(
+                driver = await stack.enter_async_context(
                     temporary_cluster(root, request.nodes, on_machines=on_machines, has_images=has_images, say=say)
                 )
-                endpoints, credentials = local.spec.endpoints, local.credentials()
+                endpoints, credentials = driver.spec.endpoints, driver.credentials()
                 client = await stack.enter_async_context(GrpcClient(endpoints, credentials=credentials))
                 http = await stack.enter_async_context(HttpClient(endpoints, credentials))
-                startup = Startup(local, client, http, provide, request.wait_s, say)
+                startup = Startup(driver, client, http, provide, request.wait_s, say)
                 await startup.prepare_cluster()
                 await stack.enter_async_context(admitting_clients(client, SystemClock(), SystemRand()))
-                watch = FaultLease(local, SystemClock(), FaultOrder("discovery", "watch"), ALL_PODS)
+                watch = None
                 if request.tries_dependencies:
+                    watch = FaultLease(require_local(driver), SystemClock(), FaultOrder("discovery", "watch"), ALL_PODS)
                     await stack.enter_async_context(watch)
                 hints += [] if request.allows_egress else [_CONFINED]
                 for one in prerequisites:
                     await startup.install(one, is_prerequisite=True)
                 given = Conditions(on_machines, await startup.install(application), slack=request.slack)
-                running = _RunningApp(request, local, client, startup, application, given, say)
+                running = _RunningApp(request, driver, client, startup, application, given, say)
                 steps = await running.examine(stack, notes)
-                if request.tries_dependencies:
+                if watch is not None:
                     steps = [*await running.plan_dependencies(watch), *steps]
         except (TimeoutError, NotWorkingError) as error:
             why = (
@@ -225,10 +226,10 @@ class _RunningApp:
     """An application that has started on the temporary cluster."""
 
     def __init__(
-        self, request: AppRequest, local: LocalCluster, client: GrpcClient, startup: Startup, application: Application,
-        given: Conditions, say: Callable[[str], None],
+        self, request: AppRequest, driver: ClusterDriver, client: GrpcClient, startup: Startup,
+        application: Application, given: Conditions, say: Callable[[str], None],
     ) -> None:  # fmt: skip
-        self._request, self._local, self._client, self._startup = request, local, client, startup
+        self._request, self._driver, self._client, self._startup = request, driver, client, startup
         self._original = self._applied = application.lasting
         self._given, self._say = given, say
         self._target = Target(())
@@ -239,11 +240,11 @@ class _RunningApp:
 
     async def examine(self, stack: AsyncExitStack, notes: list[str]) -> list[PlannedTrial]:
         """Find the workloads and URLs, and run the check. Return the trials, and add to ``notes`` what is left out."""
-        request, local, application = self._request, self._local, self._original
+        request, driver, application = self._request, self._driver, self._original
         if application.may_generate:
             application = await with_generated(self._client, application, self._startup.earlier)
         routes, steps, left_out = _plan(request, application, on_machines=self._given.on_machines)
-        finder = UrlFinder(local, self._client, request.slack)
+        finder = UrlFinder(driver, self._client, request.slack)
         self._entrances = {route.service for route in routes if request.urls or route.ingress or route.path}
         if routes:
             self._say(f"waiting for {some(list(shown_urls(route.url for route in routes).values()))}")
@@ -251,15 +252,15 @@ class _RunningApp:
         notes[:0] = [*finder.notes, *left_out, *dict.fromkeys(self._startup.notes)]
         if request.check:
             variables = await stack.enter_async_context(
-                gateway(local, next(iter(urls), None), lambda url: finder.locate(route_of(application, url)))
+                gateway(driver, next(iter(urls), None), lambda url: finder.locate(route_of(application, url)))
             )
-            variables |= cluster_environment(local) | qd_environment(local)
+            variables |= driver.environment() | qd_environment(driver)
             self._given = replace(self._given, check=request.check, environment=variables, has_urls=bool(urls))
             self._say(f"running {request.check}")
             if why := await check_without_fault(self._given):
                 states = await pod_states(self._client, application.namespaces)
                 raise NotWorkingError("\n".join([f"--check fails: {why}", *states]))
-        facts = await observed_facts(local, self._client, urls)
+        facts = await observed_facts(driver, self._client, urls)
         facts |= {str(name): {"is_prerequisite": True} for name in self._startup.earlier}
         counts = {name: count for name, count in application.generated.items() if name.kind not in MESSAGES}
         self._target = Target((*application.workloads, *application.generated), tuple(urls), counts=counts, facts=facts)
@@ -272,7 +273,9 @@ class _RunningApp:
     async def plan_dependencies(self, watch: FaultLease) -> list[PlannedTrial]:
         """Return the chosen trials of dependencies. Raises ConfigError, or QuarterdeckError if there is none."""
         self._say("watching which workload calls which Service")
-        found = await find_dependencies(self._local, self._client, self._target, watch, self._untested, self._entrances)
+        found = await find_dependencies(
+            self._driver, self._client, self._target, watch, self._untested, self._entrances
+        )
         self._given, only = (
             replace(self._given, dependencies=found),
             list(filter(_names_dependency, self._request.only)),
@@ -283,7 +286,7 @@ class _RunningApp:
         """Play trials as one run with its own reports."""
         request, deadline_s = self._request, self._request.deadline_s - _ENDING_S
         return await runner.run(
-            self._local, [experiment_of(step, self._given) for step in steps], name=name, seed=request.seed,
+            self._driver, [experiment_of(step, self._given) for step in steps], name=name, seed=request.seed,
             say=self._say, rates=Rates(path_timeout_s=request.slack * Rates().path_timeout_s), target=self._target,
             conductor=AppConductor(steps, self._given, notes, deadline_s, request.settle_s, self._untested),
         )  # fmt: skip
@@ -337,7 +340,7 @@ class _RunningApp:
             text, is_complete = rollout_progress(workload)
             if not is_complete or pods_wanted(workload) < least.get(str(name), 0):
                 return f"{name}: {text}"
-        failures = await unanswered_urls(self._target.urls, self._local, times=_ANSWERS)
+        failures = await unanswered_urls(self._target.urls, self._driver, times=_ANSWERS)
         return described_failures((one.url for one in self._target.urls), failures)
 
 

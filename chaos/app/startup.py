@@ -17,7 +17,8 @@ from chaos.app.manifests import DEFINITION, Application, Manifest, key_of, names
 from chaos.app.obstacles import NotWorkingError, StartObstacle, is_final, obstacle_of
 from chaos.app.operated import generated_workloads, is_live, path_of, unready_resources
 from chaos.app.pod_reports import REPORTS_MAX, explained, last_warning, network_problem
-from chaos.cluster.machine_cluster import CLIENT, MachineCluster
+from chaos.cluster.driver import Capability, ClusterDriver
+from chaos.cluster.machine_cluster import CLIENT
 from chaos.cluster.target import WorkloadName
 from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload, workload_of
 from chaos.workload.application import container, manifest, replicated
@@ -28,7 +29,6 @@ from controlplane.kube.ingresses import INGRESS_CLASSES
 from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.terminal.kinds import discover
 from controlplane.qd.terminal.manifests import refusal_text
 
@@ -61,7 +61,7 @@ class Startup:
         earlier: the workloads that ran before the application.
     """
 
-    _local: LocalCluster
+    _driver: ClusterDriver
     _client: GrpcClient
     _http: HttpClient
     _provide: Callable[[Sequence[str]], Awaitable[bool]]
@@ -76,15 +76,15 @@ class Startup:
     async def prepare_cluster(self) -> None:
         """Wait until all nodes are Ready, so that the scheduler can spread the pods. Give each node its own zone, and
         each machine a pod for the clients. Raises QuarterdeckError."""
-        names, deadline_s = [node.name for node in self._local.spec.nodes], time.monotonic() + _NODES_S
+        names, deadline_s = [node.name for node in self._driver.spec.nodes], time.monotonic() + _NODES_S
         while not await self._is_cluster_ready(len(names)):
-            self._local.check_alive(self._local.names)
+            self._driver.check_alive(self._driver.names)
             if time.monotonic() > deadline_s:
                 raise QuarterdeckError(f"the nodes of the temporary cluster are not Ready after {_NODES_S:g} s")
             await asyncio.sleep(_POLL_S)
         for name in names:
             await self._client.patch(Node, name, {"metadata": {"labels": {_ZONE: f"zone-{name}"}}})
-        if isinstance(self._local, MachineCluster):
+        if self._driver.can(Capability.POD_NETWORKS):
             idle = container("sleep", "infinity", name=CLIENT, cpu="0")
             spec = replicated(CLIENT, 0, {"containers": [idle], "priorityClassName": "system-node-critical"})
             del spec["replicas"]
@@ -228,7 +228,7 @@ class Startup:
                 lines += [f"The time of --wait ({within_s:g} s) is over."] if is_late else []
                 if problem := await network_problem(self._client):
                     lines.append(problem)
-                elif any(one.crashed for one in worst) and not isinstance(self._local, MachineCluster):
+                elif any(one.crashed for one in worst) and not self._driver.can(Capability.POD_NETWORKS):
                     lines.append("If the program needs a network of its own, use test machines, which need root.")
                 raise NotWorkingError("\n".join(lines))
             await asyncio.sleep(_POLL_S)

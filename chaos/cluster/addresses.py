@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import Capability, ClusterDriver
 from chaos.cluster.target import TargetUrl, WorkloadName
 from chaos.cluster.workloads import list_messages, read_workload
 from controlplane.base.errors import ConfigError
@@ -15,7 +15,6 @@ from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT
 from controlplane.pb.k8s.core_v1_pb2 import Container, PodSpec, Service, ServicePort
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressRule
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["resolve_url", "service_url"]
 
@@ -27,7 +26,7 @@ _HTTP_PORTS: Final = frozenset({80, 3000, 8000, 8080})
 _NO_SERVER_ERROR: Final = tuple(range(200, 500))
 
 
-async def resolve_url(client: ApiClient, local: LocalCluster | None, url: str, namespace: str) -> TargetUrl:
+async def resolve_url(client: ApiClient, driver: ClusterDriver | None, url: str, namespace: str) -> TargetUrl:
     """Find the Ingress rule or the Service that a URL's host names. Any other host is left to DNS.
 
     A Service is named as in a pod of ``namespace``: ``NAME``, ``NAME.NAMESPACE`` or ``NAME.NAMESPACE.svc.DOMAIN``. Its
@@ -45,11 +44,11 @@ async def resolve_url(client: ApiClient, local: LocalCluster | None, url: str, n
     if rest[1:2] in ([], ["svc"]):
         for service in (await client.list(Service)).items:
             if (service.metadata.name, service.metadata.namespace) == (name, rest[0] if rest else namespace):
-                return _at_service(local, url, service, _port(service, parsed))
+                return _at_service(driver, url, service, _port(service, parsed))
     return TargetUrl(url)
 
 
-async def service_url(client: ApiClient, local: LocalCluster | None, workload: WorkloadName) -> TargetUrl | None:
+async def service_url(client: ApiClient, driver: ClusterDriver | None, workload: WorkloadName) -> TargetUrl | None:
     """Return a URL of a Service that selects the workload's pods, or None if no such Service has a cluster IP.
 
     The best port is that of an HTTP readiness probe, whose path the URL gets. The next best is another port for HTTP.
@@ -63,7 +62,7 @@ async def service_url(client: ApiClient, local: LocalCluster | None, workload: W
             for port in _tcp_ports(service):
                 rank, scheme, path = _request(template.spec, port)
                 url = f"{scheme}://{service.metadata.name}.{workload.namespace}:{port.port}{path}"
-                at = _at_service(local, url, service, port.port, _NO_SERVER_ERROR if rank == 1 else ())
+                at = _at_service(driver, url, service, port.port, _NO_SERVER_ERROR if rank == 1 else ())
                 found.append((rank, service.metadata.name != workload.name, at))
     return min(found, key=lambda each: each[:2])[2] if found else None
 
@@ -111,10 +110,11 @@ def _port(service: Service, url: SplitResult) -> int:
 
 
 def _at_service(
-    local: LocalCluster | None, url: str, service: Service, port: int, statuses: tuple[int, ...] = ()
+    driver: ClusterDriver | None, url: str, service: Service, port: int, statuses: tuple[int, ...] = ()
 ) -> TargetUrl:
     name = f"{service.metadata.namespace}/{service.metadata.name}"
-    return TargetUrl(url, (service.spec.clusterIP, port), name, isinstance(local, MachineCluster), statuses)
+    inside = driver is not None and driver.can(Capability.POD_NETWORKS)
+    return TargetUrl(url, (service.spec.clusterIP, port), name, inside, statuses)
 
 
 def _request(pod: PodSpec, port: ServicePort) -> tuple[int, str, str]:

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from chaos.cluster.addresses import resolve_url, service_url
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.target import DEFAULT_TARGET, Target, WorkloadName
 from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted
 from controlplane.base.errors import ConfigError
 from controlplane.client import ApiClient, GrpcClient
 from controlplane.kube.kinds import names_of
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["NO_CHOICE", "TargetChoice"]
 
@@ -31,12 +31,12 @@ class TargetChoice:
         """Whether the options ask for more than the namespace ``default``."""
         return bool(self.workloads or self.urls or self.namespace not in {"", _WEB.namespace})
 
-    async def on(self, local: LocalCluster) -> Target:
+    async def on(self, driver: ClusterDriver) -> Target:
         """Call :meth:`find` with a connection of its own."""
-        async with GrpcClient(local.spec.endpoints, credentials=local.credentials()) as client:
-            return await self.find(client, local)
+        async with GrpcClient(driver.spec.endpoints, credentials=driver.credentials()) as client:
+            return await self.find(client, driver)
 
-    async def find(self, client: ApiClient, local: LocalCluster | None = None) -> Target:
+    async def find(self, client: ApiClient, driver: ClusterDriver | None = None) -> Target:
         """Return the target. Without a workload, it is ``default/web`` or the only workload of the namespace. Without
         URLs, each workload gets that of its Service.
 
@@ -61,9 +61,9 @@ class TargetChoice:
             )
         workloads = tuple(dict.fromkeys(_named(word, there) for word in self.workloads)) or (_only(there),)
         if self.urls:
-            urls = [await resolve_url(client, local, url, namespace) for url in self.urls]
+            urls = [await resolve_url(client, driver, url, namespace) for url in self.urls]
         else:
-            urls = [url for workload in workloads if (url := await service_url(client, local, workload))]
+            urls = [url for workload in workloads if (url := await service_url(client, driver, workload))]
         is_replicated = all(wanted[name] > 1 for name in workloads)
         return Target(workloads, tuple(dict.fromkeys(urls)), is_replicated, has_named_urls=bool(self.urls))
 

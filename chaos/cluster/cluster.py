@@ -14,8 +14,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeVar
 
-from chaos.cluster.links import Links, links_of
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import ClusterDriver, ProcessControl
+from chaos.cluster.links import Links
+from chaos.cluster.local import require_local
 from chaos.cluster.managers import appointment
 from chaos.cluster.observe import DeploymentPods, PodView, ReplicaConnections
 from chaos.cluster.selectors import ObservedCluster
@@ -29,15 +30,13 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import ApiClient, EtcdClient, GrpcClient
 from controlplane.qd.local_cluster.cluster import LocalCluster
 
-__all__ = ["NAMESPACE", "OWN_KEYS", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
+__all__ = ["NAMESPACE", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
 
 T = TypeVar("T")
 
 NAMESPACE: Final = "default"
 #: Name of the Deployment and the Service of the default target.
 WORKLOAD: Final = "web"
-#: Replicas on etcd serve only keys of the cluster, such as those below this prefix.
-OWN_KEYS: Final = b"/quarterdeck"
 _PATIENCE_S: Final = 30.0
 _ASK_AGAIN_S: Final = 0.2
 _LOOK_S: Final = 0.5
@@ -48,14 +47,14 @@ _NO_ANSWER: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CA
 class TestCluster:
     """Access to one test cluster.
 
-    ``local`` has the processes, on this machine or reached through chaos agents. ``links`` can break the network links;
-    it is None unless the processes are in network namespaces or behind a relay.
+    ``driver`` operates the cluster. ``links`` can break the network links; it is None unless the processes are in
+    network namespaces or behind a relay.
     """
 
     #: Without this, pytest would collect the class as a test because of its name.
     __test__: ClassVar[bool] = False
 
-    local: LocalCluster
+    driver: ClusterDriver
     client: ApiClient
     kv: EtcdClient
     replicas: ReplicaConnections
@@ -75,13 +74,23 @@ class TestCluster:
     @property
     def key_root(self) -> bytes:
         """The prefix for the keys of an experiment that ``kv`` accepts."""
-        return OWN_KEYS if isinstance(self.local, MachineCluster) and self.local.machines.store == "etcd" else b""
+        return self.driver.key_root
+
+    @property
+    def processes(self) -> ProcessControl:
+        """The means to break single replicas and agents. Raises ImpossibleError on test machines."""
+        return self.driver.process_control()
+
+    @property
+    def local(self) -> LocalCluster:
+        """The local cluster, for the faults that other drivers refuse. Raises ImpossibleError for these drivers."""
+        return require_local(self.driver)
 
     @classmethod
     @asynccontextmanager
     async def open(
         cls,
-        local: LocalCluster,
+        driver: ClusterDriver,
         *,
         say: Callable[[str], None],
         clock: Clock | None = None,
@@ -97,8 +106,8 @@ class TestCluster:
             broken: do not wait for the cluster to answer.
         """
         clock, rand = clock or SystemClock(), rand or SystemRand()
-        spec = local.spec
-        credentials = local.credentials()
+        spec = driver.spec
+        credentials = driver.credentials()
         async with (
             GrpcClient(spec.endpoints, credentials=credentials) as client,
             EtcdClient(spec.kv_endpoints, foreign=bool(spec.store), credentials=credentials) as kv,
@@ -110,8 +119,8 @@ class TestCluster:
             else TargetPods(client, target.workloads, clock=clock, rand=rand, wait=not broken) as pods,
         ):
             yield cls(
-                local=local, client=client, kv=kv, replicas=replicas, pods=pods,
-                links=links_of(local), clock=clock, rand=rand, say=say, undo=UndoList(local.root / "chaos"),
+                driver=driver, client=client, kv=kv, replicas=replicas, pods=pods,
+                links=driver.links(), clock=clock, rand=rand, say=say, undo=UndoList(driver.root / "chaos"),
                 seen=ObservedCluster(tuple(r.name for r in spec.replicas), tuple(n.name for n in spec.nodes)),
                 target=target, app=app,
             )  # fmt: skip
@@ -126,7 +135,7 @@ class TestCluster:
             if name not in answers and (answer := await self.replicas.status(name)) is not None:
                 answers[name] = answer
         leader, term = self.replicas.leader_among(answers)
-        spec = self.local.spec
+        spec = self.driver.spec
         names = tuple(r.name for r in spec.replicas)
         # Each active fault declares which replicas it takes out of service, and which links are cut or may be cut at
         # any moment.
@@ -134,7 +143,7 @@ class TestCluster:
         down = {name for args in in_force for name in args.get("down", ())}
         silent = {name for name in names if name not in answers}
         ids = {member.name: member.id for answer in answers.values() for member in answer.members if member.name}
-        holders = await run_in_thread(self.local.holders) if isinstance(self.local, MachineCluster) else []
+        holders = await run_in_thread(self.driver.holders) if self.driver.address else []
         self.seen = ObservedCluster(
             replicas=names,
             nodes=tuple(n.name for n in spec.nodes),

@@ -10,18 +10,18 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.machines import own_environment, qd_program
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["run_qd"]
 
 _COMMAND_S: Final = 300.0
 
 
-async def run_qd(local: LocalCluster, *words: str, options: Sequence[str] = ()) -> str:
+async def run_qd(driver: ClusterDriver, *words: str, options: Sequence[str] = ()) -> str:
     """Run a command with these global options. Return an empty string, or the end of its output if it failed."""
     process = await asyncio.create_subprocess_exec(
-        qd_program(), "--folder", local.root, *options, *words,
+        qd_program(), "--folder", driver.root, *options, *words,
         env=own_environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         start_new_session=True,
     )  # fmt: skip

@@ -69,8 +69,6 @@ class Links(Protocol):
 
 def links_of(cluster: LocalCluster) -> Links | None:
     """Return the object that can break this cluster's links, or None if the links cannot be broken."""
-    if cluster.remote:
-        return None
     if cluster.spec.hosts == "netns":
         return HostLinks(cluster)
     return RelayLinks(cluster) if cluster.spec.hosts == "links" else None

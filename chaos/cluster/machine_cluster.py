@@ -1,7 +1,7 @@
 """A temporary cluster on test machines, which ``qd server`` and ``qd join`` set up with their defaults.
 
-The class replaces a local cluster for faults, probes and the runner. Each machine has a replica and a node, and both
-have the machine's name. The cluster has one free address, as ``qd address api`` sets it. Layout of its folder::
+Each machine has a replica and a node, and both have the machine's name. The cluster has one free address, as
+``qd address api`` sets it. Layout of its folder::
 
     chaos/      the runs, and the undo list
     network     the number of the machines' network, while they exist
@@ -21,18 +21,21 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos import releases
+from chaos.cluster.driver import LOG_TAIL_BYTES, OWN_KEYS, Capability, ClusterDriver, ProcessControl
 from chaos.cluster.machine_disks import MachineDisk
 from chaos.cluster.machines import Machines
+from chaos.cluster.undo import ImpossibleError
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.processes.options import split_address
 from controlplane.local import pods as local_pods
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError, Processes
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.faults.hosts import Hosts
 from controlplane.qd.local_cluster.faults.hosts import missing as hosts_missing
 from controlplane.qd.local_cluster.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.qd.machine.settings import MachineSettings, pki_of
+from controlplane.transport.tls import Reloader
 from node.runtime.helper.linux import setns
 
 __all__ = [
@@ -43,8 +46,8 @@ __all__ = [
     "MachineCluster",
     "check_possible",
     "has_machines",
-    "log_paths",
     "remove_machines",
+    "require_machines",
 ]
 
 #: The name of the cluster's folder, inside that of the local cluster.
@@ -60,6 +63,19 @@ _DISK_MIB: Final = 1024
 _NETWORKS: Final = range(480, 512)
 #: The processes that ``qd server`` and ``qd join`` supervise.
 _PROCESSES: Final = ("replica", "agent")
+#: The faults that work on test machines besides their own. They need only the API, or the processes of pods.
+_ALSO_ON_MACHINES: Final = frozenset(
+    {"compact", "drain", "kill", "move-leader", "restore-namespace", "rollout", "scale", "snapshot-cut"}
+)
+_NEEDS_LOCAL: Final = "it needs a local cluster: remove the setting `machines` from the experiment"
+_REFUSALS: Final = {
+    Capability.SIGNAL_PROCESSES: "on test machines, kill takes only pods and containers; use pull-plug for a machine",
+    Capability.MEASURE_PROCESSES: _NEEDS_LOCAL,
+    Capability.CONTROL_GROUPS: _NEEDS_LOCAL,
+    Capability.DATA_FILES: _NEEDS_LOCAL,
+    Capability.RESTART_AGENTS: _NEEDS_LOCAL,
+    Capability.OTHER_RELEASE: _NEEDS_LOCAL,
+}
 
 
 def check_possible(what: str) -> None:
@@ -69,28 +85,7 @@ def check_possible(what: str) -> None:
         raise ConfigError(f"{what} uses test machines on this host, but {why}; {advice}")
 
 
-class _MachineLogs(Processes):
-    """The logs of the machines. That of a machine consists of the logs of its command, its replica and its agent."""
-
-    def __init__(self, machines: Machines) -> None:
-        super().__init__(machines.folder, machines.folder)
-        self._machines = machines
-
-    def log_path(self, name: str) -> Path:
-        return self._machines.log_path(name)
-
-    def log_tail(self, name: str, lines: int = 8, bytes_max: int = 64 * 1024) -> str:
-        parts = [self._on(name).log_tail(part, lines, bytes_max // 3) for part in _PROCESSES]
-        return "\n".join([*parts, super().log_tail(name, lines, bytes_max // 3)])
-
-    def log_paths(self, name: str) -> list[Path]:
-        return [*(self._on(name).log_path(part) for part in _PROCESSES), self.log_path(name)]
-
-    def _on(self, name: str) -> Processes:
-        return Processes(self._machines.folder / name / "run", self._machines.folder / name / "log")
-
-
-class MachineCluster(LocalCluster):
+class MachineCluster(ClusterDriver):
     """A cluster of ``count`` machines. They exist from :meth:`build` until :meth:`remove`. The caller must hold
     the folder's lock (``undo.only_one``) meanwhile. The methods block.
 
@@ -102,21 +97,21 @@ class MachineCluster(LocalCluster):
         ConfigError: all networks are in use.
     """
 
+    is_temporary = True
+
     def __init__(self, root: Path, count: int, release: str = "", *, is_fleet: bool = False, store: str = "") -> None:
-        root = root.resolve()
+        self.root = root.resolve()
         names = [f"m{number}" for number in range(1, count + 1)]
-        self._network, reservation = _reserve_network(root)
+        self._network, reservation = _reserve_network(self.root)
         self._free_network = weakref.finalize(self, reservation.close)
         self.is_fleet = is_fleet
-        hosts = Hosts([*names, GUEST] if is_fleet else names, network=self._network, owner=str(root))
-        self.machines = Machines(root / "hosts", hosts, store)
+        hosts = Hosts([*names, GUEST] if is_fleet else names, network=self._network, owner=str(self.root))
+        self.machines = Machines(self.root / "hosts", hosts, store)
         settings = [MachineSettings(name, self.machines.hosts.address(name)) for name in names]
         replicas = tuple(ReplicaSpec(one.name, one.client, one.http, one.peer) for one in settings)
         nodes = tuple(NodeSpec(one.name, one.agent, "") for one in settings)
-        super().__init__(root, ClusterSpec(0, "", "", "", replicas, nodes, tls=True))
-        self.processes = _MachineLogs(self.machines)
+        self._spec = ClusterSpec(0, "", "", "", replicas, nodes, tls=True)
         self.installed = release
-        #: The address that moves between the machines.
         self.address = self.machines.hosts.free_address()
         #: The machines that a fault has taken away, and that have not been in the steady state since.
         self.away: set[str] = set()
@@ -169,10 +164,6 @@ class MachineCluster(LocalCluster):
         """Return the machines that are not away, or all machines if all are away."""
         return [name for name in self.names if name not in self.away] or self.names
 
-    def holders(self) -> list[str]:
-        """Return the machines that have the cluster's address now."""
-        return self.machines.hosts.holders(self.address)
-
     def socket_in_pod(self, name: str) -> socket.socket:
         """Return a non-blocking TCP socket in the network of a machine's client pod. Raises OSError."""
         pods = local_pods.containers(self.node_dir(name), self.machines.boot_id(name)).values()
@@ -185,11 +176,21 @@ class MachineCluster(LocalCluster):
             finally:
                 setns(ours.fileno())
 
-    def pods_by_node(self) -> Mapping[str, Mapping[str, Sequence[int]]]:
-        """Return node -> pod uid -> process groups, for pods that have processes."""
-        return {name: local_pods.running(self.node_dir(name), self.machines.boot_id(name)) for name in self.names}
+    def node_dir(self, name: str) -> Path:
+        """Return the state directory of a machine's agent."""
+        return self.machines.folder / name / "node"
 
-    # -- interface of a local cluster ---------------------------------------------------------------------------------
+    # -- ClusterDriver -----------------------------------------------------------------------------------------------
+
+    def refusal(self, capability: Capability) -> str | None:
+        return _REFUSALS.get(capability)
+
+    def fault_refusal(self, fault: str) -> str | None:
+        return None if fault in _ALSO_ON_MACHINES else _NEEDS_LOCAL
+
+    @property
+    def spec(self) -> ClusterSpec:
+        return self._spec
 
     @property
     def names(self) -> list[str]:
@@ -199,8 +200,25 @@ class MachineCluster(LocalCluster):
     def pki(self) -> Pki:
         return pki_of(self.machines.folder / self.names[0])
 
-    def node_dir(self, name: str) -> Path:
-        return self.machines.folder / name / "node"
+    def credentials(self) -> Reloader | None:
+        return Reloader(self.pki.admin)
+
+    def environment(self) -> dict[str, str]:
+        return {"KUBECONFIG": str(self.machines.folder / self.present()[0] / "kubeconfig")}
+
+    async def shared_address(self, timeout_s: float) -> str | None:
+        _, port = split_address(self._spec.endpoints[0])
+        return f"{self.address}:{port}"
+
+    @property
+    def key_root(self) -> bytes:
+        return OWN_KEYS if self.machines.store == "etcd" else b""
+
+    def describe(self) -> dict[str, object]:
+        return {**super().describe(), "release": self.installed or "this"}
+
+    def expiry_options(self) -> list[str]:
+        return ["--machines"]
 
     def running(self) -> list[str]:
         return [name for name in self.names if self.machines.is_running(name)]
@@ -208,19 +226,56 @@ class MachineCluster(LocalCluster):
     def check_alive(self, names: Sequence[str]) -> None:
         for name in names:
             if not self.machines.is_running(name):
-                raise ProcessError(f"`qd server` on {name} ended; its logs end with:\n{self.processes.log_tail(name)}")
+                raise ProcessError(f"`qd server` on {name} ended; its logs end with:\n{self.log_tail(name)}")
 
-    def start(self, name: str) -> int:
+    def holders(self) -> list[str]:
+        return self.machines.hosts.holders(self.address)
+
+    def pods_by_node(self) -> Mapping[str, Mapping[str, Sequence[int]]]:
+        return {name: local_pods.running(self.node_dir(name), self.machines.boot_id(name)) for name in self.names}
+
+    def pod_containers(self) -> Mapping[str, Mapping[str, int]]:
+        found: dict[str, Mapping[str, int]] = {}
+        for name in self.names:
+            found.update(local_pods.containers(self.node_dir(name), self.machines.boot_id(name)))
+        return found
+
+    def log_paths(self) -> list[Path]:
+        return [logs.log_path(part) for name in self.names for logs, part in self._logs(name)]
+
+    def log_tail(self, name: str, lines: int = 8, bytes_max: int = LOG_TAIL_BYTES) -> str:
+        parts = self._logs(name)
+        return "\n".join(logs.log_tail(part, lines, bytes_max // len(parts)) for logs, part in parts)
+
+    def _logs(self, name: str) -> list[tuple[Processes, str]]:
+        """Return the logs of a machine's replica, its agent and its command, each as a folder and a name in it."""
+        disk = self.machines.folder / name
+        supervised = Processes(disk / "run", disk / "log")
+        return [*((supervised, part) for part in _PROCESSES), (_CommandLogs(self.machines), name)]
+
+    def start(self, name: str) -> None:
         self.machines.plug_in(name)
-        return 0
+
+    def process_control(self) -> ProcessControl:
+        raise ImpossibleError(_REFUSALS[Capability.SIGNAL_PROCESSES])
 
 
-def log_paths(cluster: LocalCluster) -> list[Path]:
-    """Return the logs of all processes of a local cluster, or of a cluster on test machines."""
-    logs = cluster.processes
-    if isinstance(logs, _MachineLogs):
-        return [path for name in cluster.names for path in logs.log_paths(name)]
-    return [] if cluster.remote else [logs.log_path(name) for name in cluster.names]
+class _CommandLogs(Processes):
+    """The output of the commands that run the machines."""
+
+    def __init__(self, machines: Machines) -> None:
+        super().__init__(machines.folder, machines.folder)
+        self._machines = machines
+
+    def log_path(self, name: str) -> Path:
+        return self._machines.log_path(name)
+
+
+def require_machines(driver: ClusterDriver) -> MachineCluster:
+    """Return the test machines, for work that no other kind of cluster can do. Raises ImpossibleError without them."""
+    if not isinstance(driver, MachineCluster):
+        raise ImpossibleError(f"this cluster has no machines: {driver.refusal(Capability.MACHINE_FAULTS)}")
+    return driver
 
 
 def has_machines(root: Path) -> bool:

@@ -11,6 +11,7 @@ from typing import Final
 
 import psutil
 
+from chaos.cluster.driver import ClusterDriver
 from controlplane.client import EtcdClient
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.local.procfs import stat_of
@@ -43,7 +44,7 @@ async def appointment(kv: EtcdClient, *, serializable: bool = False) -> Appointm
 def manager_process(local: LocalCluster, replica: str) -> tuple[int, int] | None:
     """Return pid and start time (in ticks since boot) of a replica's manager process, or None if none runs on this
     machine."""
-    pid = None if local.remote else local.processes.pid(replica)
+    pid = local.processes.pid(replica)
     if pid is None:
         return None
     try:
@@ -55,10 +56,10 @@ def manager_process(local: LocalCluster, replica: str) -> tuple[int, int] | None
     return None
 
 
-async def active_managers(local: LocalCluster) -> set[str]:
+async def active_managers(driver: ClusterDriver) -> set[str]:
     """Return the replicas whose managers are active, according to their metrics. A manager that does not answer counts
     as inactive."""
-    credentials = local.credentials()
+    credentials = driver.credentials()
     context = credentials.client if credentials is not None else None
     scheme = "https" if context is not None else "http"
 
@@ -69,6 +70,6 @@ async def active_managers(local: LocalCluster) -> set[str]:
         except OSError:
             return False
 
-    replicas = local.spec.replicas
+    replicas = driver.spec.replicas
     found = await asyncio.gather(*(asyncio.to_thread(works, replica.metrics) for replica in replicas))
     return {replica.name for replica, working in zip(replicas, found, strict=True) if working}

@@ -11,8 +11,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Self
 
-from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.remote import RemoteCluster
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.loop.cancellation import keep_cancellation
@@ -145,8 +143,6 @@ def processes_of_pods(cluster: LocalCluster) -> Mapping[str, Sequence[int]]:
 
 def processes_by_node(cluster: LocalCluster) -> Mapping[str, Mapping[str, Sequence[int]]]:
     """Return the running process groups of each node: node -> pod uid -> process groups."""
-    if isinstance(cluster, RemoteCluster | MachineCluster):
-        return cluster.pods_by_node()
     if not cluster.spec.has_images:
         return {node.name: local_pods.running(cluster.node_dir(node.name)) for node in cluster.spec.nodes}
     return {
@@ -156,18 +152,15 @@ def processes_by_node(cluster: LocalCluster) -> Mapping[str, Mapping[str, Sequen
 
 
 def containers_of_pods(cluster: LocalCluster) -> Mapping[str, Mapping[str, int]]:
-    """Return pod uid -> container -> its process group on this machine now. Pods of other machines are not included."""
+    """Return pod uid -> container -> its process group on this machine now."""
     found: dict[str, Mapping[str, int]] = {}
-    if not isinstance(cluster, RemoteCluster):
-        for node in cluster.spec.nodes:
-            found.update(_containers(cluster, node.name))
+    for node in cluster.spec.nodes:
+        found.update(_containers(cluster, node.name))
     return found
 
 
 def _containers(cluster: LocalCluster, node: str) -> Mapping[str, Mapping[str, int]]:
     directory = cluster.node_dir(node)
-    if isinstance(cluster, MachineCluster):
-        return local_pods.containers(directory, cluster.machines.boot_id(node))
     return cluster.containerd.running(directory) if cluster.spec.has_images else local_pods.containers(directory)
 
 

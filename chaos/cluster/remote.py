@@ -1,9 +1,7 @@
 """A cluster on other machines, known only by its endpoints and broken through the chaos agents of those machines.
 
-The class replaces a local cluster for faults, probes and the runner. It has the same methods, and each call becomes an
-order to the agent that manages the process. Operations for which agents have no order raise an error. Every order has a
-deadline, which is renewed while this program runs. After this program has ended, the agents undo its orders at their
-deadlines.
+Each operation becomes an order to the agent that manages the process. Every order has a deadline, which is renewed
+while this program runs. After this program has ended, the agents undo its orders at their deadlines.
 
 Calls block for a network round trip, where those of a local cluster block for a system call.
 """
@@ -16,18 +14,21 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import grpc
 
-from chaos.cluster.undo import FaultError
+from chaos.cluster.driver import LOG_TAIL_BYTES, NO_MACHINES, Capability, ClusterDriver, ProcessControl
+from chaos.cluster.undo import FaultError, ImpossibleError
 from controlplane.base.errors import ConfigError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.quarterdeck.v1 import chaos_pb2 as pb
 from controlplane.pb.quarterdeck.v1.chaos_pb2_grpc import ChaosAgentStub
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.transport.tls import Reloader
+
+if TYPE_CHECKING:
+    from controlplane.local.pki import Pki
 
 __all__ = ["RemoteCluster"]
 
@@ -35,31 +36,49 @@ _TIMEOUT_S: Final = 40.0
 _DEADLINE_MS: Final = 60_000
 _RENEW_S: Final = 15.0
 _FRESH_S: Final = 0.1
+#: Faults that chaos agents can inject. The value is the agent's act that the fault needs besides killing, starting and
+#: API calls; empty if it needs no other act.
+_BY_AGENTS: Final[Mapping[str, str]] = {
+    "kill": "", "stop": "", "pause": "", "node-death": "", "zone-loss": "", "compact": "", "scale": "", "rollout": "",
+    "drain": "", "rolling-restart": "", "cpu-throttle": "throttle", "disk-error": "", "disk-full": "",
+    "lose-unsynced": "", "tear": "", "pod-add": "", "poison": "", "snapshot-cut": "", "move-leader": "",
+    "flip": "flip", "memory-pressure": "memory",
+}  # fmt: skip
+#: Reasons why agents cannot inject the other faults.
+_LINKS: Final = "chaos agents cannot change links, which involve other machines"
+_START: Final = "a chaos agent starts a process only with the command in its configuration"
+_NOT_BY_AGENTS: Final[Mapping[str, str]] = {
+    **dict.fromkeys(("partition", "loss", "latency", "bandwidth", "reset", "slow-close", "flapping"), _LINKS),
+    **dict.fromkeys(
+        ("clock-step", "clock-skew", "monotonic-jump", "member-replace", "member-remove", "member-add", "node-add"),
+        _START,
+    ),
+    **dict.fromkeys(("kubelet-add", "kubelet-kill", "kubelet-cut-off", "autoscaled-app"), _START),
+    **dict.fromkeys(("tenant", "flood", "dns-flood", "crowd", "disconnect"), "chaos agents do not generate load"),
+    "lose-control-plane": "chaos agents do not destroy data",
+    **dict.fromkeys(
+        ("kill-manager", "pause-manager", "kill-binding", "spin-binding"), "chaos agents do not send signals to "
+                                                                           "manager processes"
+    ),
+}  # fmt: skip
+_REFUSALS: Final = {
+    **NO_MACHINES,
+    Capability.SIGNAL_PODS: "processes on other machines cannot receive signals from here",
+    Capability.MEASURE_PROCESSES: "chaos agents do not measure processes",
+    Capability.DATA_FILES: "chaos agents can tear only the log; to damage a snapshot, use flip (where: snapshot)",
+    Capability.RESTART_AGENTS: (
+        "chaos agents do not report the port that shows whether a node's agent serves; use replicas"
+    ),
+    Capability.OTHER_RELEASE: (
+        "chaos agents start a process only with the command in its configuration, not as another release"
+    ),
+    Capability.HOST_PROGRAMS: "run this on the cluster's machine",
+}
 
 T = TypeVar("T")
 
 
-class RemoteProcesses:
-    """The processes that the agents report, with the interface of ``controlplane.local.processes``."""
-
-    def __init__(self, look: Callable[[], Mapping[str, pb.ChaosProcess]]) -> None:
-        self._look = look
-
-    def pid(self, name: str) -> int | None:
-        """Return the pid on the process's own machine, or None if the process does not run."""
-        found = self._look().get(name)
-        return found.pid or None if found is not None else None
-
-    def log_path(self, name: str) -> Path:
-        """Return a description instead of a path, because the log is on another machine."""
-        return Path(f"(the log of {name} is on its machine)")
-
-    def log_tail(self, name: str, lines: int = 8, bytes_max: int = 0) -> str:
-        """Return a description instead of the log, because agents do not send logs."""
-        return f"(the log of {name} is on its machine)"
-
-
-class RemoteCluster(LocalCluster):
+class RemoteCluster(ClusterDriver, ProcessControl):
     """The processes of one cluster, accessed through the chaos agents of its machines. Close it after use.
 
     Args:
@@ -71,10 +90,8 @@ class RemoteCluster(LocalCluster):
         ConfigError: an agent does not answer or refuses, or two agents report the same process.
     """
 
-    remote = True
-
     def __init__(self, root: Path, agents: Sequence[str], credentials: Reloader) -> None:
-        self.agents = tuple(agents)
+        self.root = root
         self._credentials = credentials
         self._channels = [grpc.secure_channel(agent, credentials.channel_credentials()) for agent in agents]
         self._agents = dict(zip(agents, (ChaosAgentStub(channel) for channel in self._channels), strict=True))
@@ -91,8 +108,7 @@ class RemoteCluster(LocalCluster):
         except FaultError as error:
             self.close()
             raise ConfigError(str(error)) from error
-        super().__init__(root, _spec(found))
-        self.processes = RemoteProcesses(self._look)  # type: ignore[assignment]  # only the methods that faults use
+        self._spec = _spec(found)
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._renewing = threading.Thread(target=self._renew, name="chaos-renew", daemon=True)
         self._renewing.start()
@@ -103,35 +119,46 @@ class RemoteCluster(LocalCluster):
         for channel in self._channels:
             channel.close()
 
-    def cannot(self, act: str) -> str | None:
-        """Return the reason why an agent cannot do this act on its machine, or None if all agents can."""
-        return self._cannot.get(act)
+    # -- ClusterDriver -----------------------------------------------------------------------------------------------
 
-    def machines(self) -> list[str]:
-        """Return the name of one process for each agent."""
-        return [
-            next(name for name, its in self._of.items() if its == agent) for agent in dict.fromkeys(self._of.values())
-        ]
+    def refusal(self, capability: Capability) -> str | None:
+        return _REFUSALS.get(capability)
 
-    # -- interface of a local cluster ---------------------------------------------------------------------------------
+    def fault_refusal(self, fault: str) -> str | None:
+        if fault in _BY_AGENTS:
+            return self._cannot.get(_BY_AGENTS[fault])
+        why = _NOT_BY_AGENTS.get(fault, "chaos agents do not support it")
+        return f"{why}: run it on the machine of the cluster"
+
+    @property
+    def spec(self) -> ClusterSpec:
+        return self._spec
+
+    @property
+    def names(self) -> list[str]:
+        return [replica.name for replica in self._spec.replicas] + [node.name for node in self._spec.nodes]
+
+    @property
+    def pki(self) -> Pki:
+        raise ImpossibleError("this needs the cluster's certificates: run it on the machine of the cluster")
 
     def credentials(self) -> Reloader | None:
         return self._credentials
 
+    def environment(self) -> dict[str, str]:
+        """Return no variables, so that commands use the user's own kubeconfig."""
+        return {}
+
+    async def shared_address(self, timeout_s: float) -> str | None:
+        return None
+
+    def expiry_options(self) -> list[str]:
+        files = self._credentials.files
+        paths = [str(path.absolute()) for path in (files.ca, files.cert, files.key)]
+        return ["--agents", *self._agents, "--tls", *paths]
+
     def running(self) -> list[str]:
         return [name for name, process in self._look().items() if process.pid]
-
-    def state(self, name: str) -> str:
-        found = self._look(fresh=True).get(name)
-        return found.state if found is not None and found.state else "gone"
-
-    def pods_by_node(self) -> Mapping[str, Mapping[str, Sequence[int]]]:
-        """Return node -> pod uid -> process groups on the node's machine, for pods that have processes."""
-        return {
-            process.name: {uid: list(groups.groups) for uid, groups in process.pods.items()}
-            for process in self._look().values()
-            if process.kind == "node"
-        }
 
     def check_alive(self, names: Sequence[str]) -> None:
         running = self.running()
@@ -139,34 +166,60 @@ class RemoteCluster(LocalCluster):
             if name not in running:
                 raise ProcessError(f"its agent reports that {name} ended; the log is on its machine")
 
-    def check_ports(self) -> None:
-        """Skip the check, because the ports are on other machines."""
+    def pods_by_node(self) -> Mapping[str, Mapping[str, Sequence[int]]]:
+        return {
+            process.name: {uid: list(groups.groups) for uid, groups in process.pods.items()}
+            for process in self._look().values()
+            if process.kind == "node"
+        }
 
-    def prepare(self) -> None:
-        """Prepare no local folders or programs, because all processes run on other machines."""
+    def pod_containers(self) -> Mapping[str, Mapping[str, int]]:
+        return {}
 
-    def start(self, name: str) -> int:
+    def log_paths(self) -> list[Path]:
+        return []
+
+    def log_tail(self, name: str, lines: int = 8, bytes_max: int = LOG_TAIL_BYTES) -> str:
+        """Say where the log is, because agents do not send logs."""
+        return self.log_place(name)
+
+    def start(self, name: str) -> None:
         self._heal(name, {"kill", "stop", "kill-with-pods"})
-        if self.processes.pid(name) is None:
+        if self.pid(name) is None:
             self._order(name, "start")
-        return self.processes.pid(name) or 0
+
+    def process_control(self) -> ProcessControl:
+        return self
+
+    # -- ProcessControl ----------------------------------------------------------------------------------------------
+
+    def pid(self, name: str) -> int | None:
+        found = self._look().get(name)
+        return found.pid or None if found is not None else None
+
+    def state(self, name: str) -> str:
+        found = self._look(fresh=True).get(name)
+        return found.state if found is not None and found.state else "gone"
+
+    def log_place(self, name: str) -> str:
+        return f"(the log of {name} is on its machine)"
 
     def stop(self, name: str) -> bool:
         self._heal(name, {"pause"})
         return bool(self._order(name, "stop")) if name in self.running() else False
 
     def kill(self, name: str, signum: signal.Signals = signal.SIGKILL) -> bool:
-        self._check_name(name)
+        self._agent(name)  # refuses an unknown name
         acts = {signal.SIGKILL: "kill", signal.SIGTERM: "stop", signal.SIGSTOP: "pause"}
         if signum == signal.SIGCONT:
             return self._heal(name, {"pause"}) > 0
-        if self.processes.pid(name) is None:
+        if self.pid(name) is None:
             return False
         self._order(name, acts[signum])
         return True
 
     def kill_node(self, name: str) -> int:
-        return self._order(self.node(name).name, "kill-with-pods")
+        return self._order(name, "kill-with-pods")
 
     def arm(self, name: str, spec: str) -> bool:
         self._heal(name, {"failpoints"})
@@ -174,33 +227,37 @@ class RemoteCluster(LocalCluster):
             self._order(name, "failpoints", failpoints=spec)
         return True
 
-    def throttle(self, token: str, names: Sequence[str], percent: int) -> None:
-        for name in names:
-            self._order(name, "throttle", order_id=f"{token}-{name}", percent=percent)
-
-    def unthrottle(self, token: str, names: Sequence[str]) -> int:
-        """Remove the limit. Return in how many periods the processes wanted more time than they got."""
-        return sum(self._heal_order(f"{token}-{name}", name) for name in names)
-
     def cut_tail(self, name: str, keep: float) -> int:
         return self._order(name, "cut-tail", keep=keep)
 
-    def flip(self, name: str, where: str, place: int, bit: int) -> int:
-        """Change one bit in a synced file of a stopped replica; return the offset of its byte. The agent remembers the
-        original byte."""
-        return self._order(name, "flip", where=where, place=place, bit=bit)
+    def flip(self, name: str, where: str, place: int, bit: int) -> str:
+        offset = self._order(name, "flip", where=where, place=place, bit=bit)
+        return f"{where} at {offset}"
 
     def flip_back(self, name: str) -> None:
-        """Restore the original byte and start the replica."""
         self._heal(name, {"flip"})
 
-    def take_memory(self, token: str, name: str, mib: int) -> None:
-        """Take memory on the machine of this process."""
-        self._order(name, "memory", order_id=f"{token}-{name}", mib=mib)
+    def throttle(self, token: str, names: Sequence[str], percent: int) -> str:
+        for name in names:
+            self._order(name, "throttle", order_id=f"{token}-{name}", percent=percent)
+        return "control group, by an agent"
 
-    def free_memory(self, token: str, name: str) -> int:
-        """Free the memory. Return how many MiB were held; 0 if they were already freed."""
-        return self._heal_order(f"{token}-{name}", name)
+    def unthrottle(self, token: str, names: Sequence[str]) -> int:
+        return sum(self._heal_order(f"{token}-{name}", name) for name in names)
+
+    def plan_memory(self, names: Sequence[str], mib: int) -> list[str]:
+        """Without names, return one process of each agent."""
+        first_of: dict[str, str] = {}
+        for name, agent in self._of.items():
+            first_of.setdefault(agent, name)
+        return list(names or first_of.values())
+
+    def take_memory(self, token: str, names: Sequence[str], mib: int) -> None:
+        for name in names:
+            self._order(name, "memory", order_id=f"{token}-{name}", mib=mib)
+
+    def free_memory(self, token: str, names: Sequence[str]) -> list[int]:
+        return [self._heal_order(f"{token}-{name}", name) for name in names]
 
     # -- orders ----------------------------------------------------------------------------------------------------
 

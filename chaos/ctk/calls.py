@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from chaos.cluster.choice import NO_CHOICE, TargetChoice
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.ctk.endings import RUN, attach, is_interruption, is_toolkit
 from chaos.experiment.file import arguments_of
@@ -116,7 +117,7 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]], *, is_probe: bool = False)
     folder = Path(os.environ["QD_FOLDER"]) if "QD_FOLDER" in os.environ else find_folder()
     if folder is None or not LocalCluster.exists(folder):
         raise ConfigError(f"no local cluster here: start one with {hints.start()}, or set QD_FOLDER")
-    local = LocalCluster.open(folder)
+    driver = LocalDriver(LocalCluster.open(folder))
     endpoints = tuple(os.environ.get("QD_ENDPOINTS", "").replace(",", " ").split())
     if endpoints and names_other_cluster(CliSettings(endpoints, folder)):
         raise ConfigError(f"QD_ENDPOINTS names another cluster than {folder}, on which the actions work: unset it")
@@ -131,10 +132,10 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]], *, is_probe: bool = False)
 
     async def do() -> Any:
         if choice not in earlier.targets:
-            earlier.targets[choice] = await choice.on(local)
+            earlier.targets[choice] = await choice.on(driver)
         async with (
             TestCluster.open(
-                local, say=lambda _: None, app=app, broken=True, target=earlier.targets[choice]
+                driver, say=lambda _: None, app=app, broken=True, target=earlier.targets[choice]
             ) as cluster,
             ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
         ):
@@ -148,7 +149,7 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]], *, is_probe: bool = False)
 
     with _STARTING:
         loop = _loop()
-    with nullcontext() if is_probe else RUN.acting(local):
+    with nullcontext() if is_probe else RUN.acting(driver):
         return loop.run(do(), is_action=not is_probe)
 
 

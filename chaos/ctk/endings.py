@@ -20,11 +20,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.undo import UndoList, only_one
 from chaos.ctk.safeguards import make_safeguards_strict
 from chaos.run.watchdog import expiry_command, watchdog
 from controlplane.base.errors import ConfigError
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["RUN", "ToolkitRun", "attach", "is_interruption", "is_toolkit"]
 
@@ -53,7 +53,7 @@ class ToolkitRun:
 
     def __init__(self) -> None:
         self.name = f"chaos-toolkit-{os.getpid()}"
-        self._clusters: dict[Path, LocalCluster] = {}
+        self._clusters: dict[Path, ClusterDriver] = {}
         self._watchdogs = ExitStack()
         #: Held during an action, and while the faults are undone.
         self._busy = threading.Lock()
@@ -82,7 +82,7 @@ class ToolkitRun:
         threading.Thread(target=watch, name="quarterdeck-signals", daemon=True).start()
 
     @contextmanager
-    def acting(self, local: LocalCluster) -> Iterator[None]:
+    def acting(self, driver: ClusterDriver) -> Iterator[None]:
         """Lock the cluster for an action. A rollback waits until an interruption has undone the faults.
 
         Raises:
@@ -93,10 +93,10 @@ class ToolkitRun:
         try:
             if self._interrupted.is_set() and _is_background():
                 raise concurrent.futures.CancelledError
-            with only_one(local.root / "chaos"):
-                if local.root not in self._clusters:
-                    self._watchdogs.enter_context(watchdog(local, self.name if is_toolkit() else ""))
-                    self._clusters[local.root] = local
+            with only_one(driver.root / "chaos"):
+                if driver.root not in self._clusters:
+                    self._watchdogs.enter_context(watchdog(driver, self.name if is_toolkit() else ""))
+                    self._clusters[driver.root] = driver
                 yield
         finally:
             self._busy.release()
@@ -117,11 +117,11 @@ class ToolkitRun:
 
     def _undo(self) -> None:
         with self._busy:
-            for local in self._clusters.values():
-                if any(entry.by == self.name for entry in UndoList(local.root / "chaos").entries):
+            for driver in self._clusters.values():
+                if any(entry.by == self.name for entry in UndoList(driver.root / "chaos").entries):
                     # Another Ctrl-C must not reach the program, and a closed terminal must not end it.
                     done = subprocess.run(
-                        expiry_command(local, self.name), stdin=subprocess.DEVNULL, capture_output=True, text=True,
+                        expiry_command(driver, self.name), stdin=subprocess.DEVNULL, capture_output=True, text=True,
                         start_new_session=True, check=False,
                     )  # fmt: skip
                     logging.getLogger("chaostoolkit").warning("%s", done.stderr.strip())

@@ -18,7 +18,6 @@ from typing import Final
 import psutil
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import DeploymentPods
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults import cloud_settings
@@ -57,8 +56,6 @@ _ANSWERS: Final = 6
 
 def why_not(local: LocalCluster) -> str | None:
     """Return the reason why this cluster cannot add nodes by itself, or None if it can."""
-    if local.remote or isinstance(local, MachineCluster):
-        return "only a local cluster has the cloud provider `local`, which adds the nodes"
     if local.spec.hosts == "netns":
         return (
             f"with {hints.options(hosts='netns')}, a replica cannot start nodes; use a cluster with "
@@ -127,20 +124,20 @@ class AutoscaledApp(Fault):
         if await _namespace(cluster) is not None:
             raise ImpossibleError(f"the namespace {NAMESPACE} already exists; delete it first")
         nodes = [await cluster.patiently(partial(client.get, Node, name)) for name in first]
-        for manifest in demand_app.manifests(nodes, has_images=cluster.local.spec.has_images):
+        for manifest in demand_app.manifests(nodes, has_images=cluster.driver.spec.has_images):
             await cluster.patiently(partial(client.apply, manifest))
         await _until_served(cluster)
         for node in nodes:
             if node.metadata.annotations.get(_KEEP_NODE) != "true":
                 before = node.metadata.annotations.get(_KEEP_NODE, "")
                 await _annotate(cluster, node, {_KEEP_NODE: "true", _KEPT_BY_US: before})
-        cloud_settings.set_group(cluster.local.root, injection.undo[0].args["settings"])
+        cloud_settings.set_group(cluster.driver.root, injection.undo[0].args["settings"])
         if injection.args["autoscaler"] == "on":
             await cluster.patiently(partial(client.apply, demand_app.autoscaler()))
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        if copy := cloud_settings.restore(cluster.local.root, undo.args["settings"]):
+        if copy := cloud_settings.restore(cluster.driver.root, undo.args["settings"]):
             cluster.say(f"keeping your changes of {cloud_settings.SETTINGS}; its earlier text is in {copy}")
         if await _is_ours(cluster):
             with suppress(NotFoundError):

@@ -30,7 +30,7 @@ _HIDDEN: Final = "place.json.hidden"
 
 
 def _location(cluster: TestCluster) -> Path:
-    return cluster.local.root.resolve() / "chaos" / "backups"
+    return cluster.driver.root.resolve() / "chaos" / "backups"
 
 
 async def _settings(cluster: TestCluster) -> BackupSettings:
@@ -54,13 +54,13 @@ class EnableBackups(Fault):
         if (await _settings(cluster)).place not in ("", str(_location(cluster))):
             raise ImpossibleError("the cluster has its own backup location, which no fault touches; use a new cluster")
         _location(cluster).mkdir(mode=0o700, exist_ok=True)
-        if why := await run_qd(cluster.local, "backup", "enable", str(_location(cluster))):
+        if why := await run_qd(cluster.driver, "backup", "enable", str(_location(cluster))):
             raise FaultError(why)
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         is_ours = (await _settings(cluster)).place == str(_location(cluster))
-        if is_ours and (why := await run_qd(cluster.local, "backup", "disable")):
+        if is_ours and (why := await run_qd(cluster.driver, "backup", "disable")):
             raise FaultError(why)
 
 
@@ -98,9 +98,9 @@ class NoArchive(Fault):
     params: Mapping[str, str] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
-        if cluster.local.spec.store:
+        if cluster.driver.spec.store:
             return "a lease in etcd decides who leads here, so leadership cannot be moved"
-        return None if cluster.local.spec.archive else "the cluster has no archive"
+        return None if cluster.driver.spec.archive else "the cluster has no archive"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
@@ -111,7 +111,7 @@ class NoArchive(Fault):
         return Injection(self.name, tuple(targets), {}, undo, quorum_lost=quorum_lost(cluster.seen, targets), says=says)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        spec = cluster.local.spec
+        spec = cluster.driver.spec
         cluster.local.spec = replace(spec, archive="")  # only in memory, so every later start has the archive
         try:
             await restart(cluster, injection.victims[0], lambda: None)

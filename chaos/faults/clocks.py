@@ -55,7 +55,7 @@ class _OnClock(Fault):
         )  # fmt: skip
 
     def _prepared(self, cluster: TestCluster, name: str) -> bool:
-        pid = cluster.local.processes.pid(name)
+        pid = cluster.processes.pid(name)
         return pid is not None and Clocks.faked(pid) == ("monotonic" if self.monotonic else "wall")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -71,14 +71,14 @@ class _OnClock(Fault):
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         """Report whether every victim that runs has a clock of its own."""
-        pids = {name: cluster.local.processes.pid(name) for name in injection.victims}
+        pids = {name: cluster.processes.pid(name) for name in injection.victims}
         faked = {name: Clocks.faked(pid) for name, pid in pids.items() if pid is not None}
         return {"bit": bool(faked) and all(faked.values()), "clocks": faked, **injection.args["wrong"]}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         """Set the clock right. The process stays under libfaketime until its next start."""
         name = undo.args["name"]
-        pid = cluster.local.processes.pid(name)
+        pid = cluster.processes.pid(name)
         if pid is not None and Clocks.faked(pid):
             await run_in_thread(cluster.local.clocks.right, name)
         else:
@@ -129,7 +129,7 @@ class MonotonicJump(_OnClock):
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         """Restart the process without libfaketime: a monotonic clock cannot be set back."""
         name = undo.args["name"]
-        pid = cluster.local.processes.pid(name)
+        pid = cluster.processes.pid(name)
         if pid is not None and Clocks.faked(pid):
             await restart(cluster, name, lambda: cluster.local.clocks.clear(name), keep_leader=False)
         else:

@@ -18,7 +18,6 @@ from typing import Final
 import psutil
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.observe import processes_of_pods
 from chaos.cluster.proxies import FaultLease, why_no_orders
 from chaos.cluster.target import TargetUrl
 from chaos.cluster.undo import JSON, DeviationError, ImpossibleError, Injection, Undo
@@ -74,7 +73,7 @@ class DependencyLoss(Fault):
         self._found = Dependency("", "")
 
     def missing(self, cluster: TestCluster) -> str | None:
-        is_temporary = (cluster.local.root / DISPOSABLE).exists()
+        is_temporary = (cluster.driver.root / DISPOSABLE).exists()
         return why_no_orders(cluster.local) if is_temporary else "it needs `qd chaos app --dependencies`"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
@@ -118,7 +117,7 @@ def liveness_wait_s(pods: Sequence[Pod], now_s: float, failures: int = 0) -> flo
 def _runnable(cluster: TestCluster) -> dict[int, float]:
     """Return the processor seconds of each process of a pod that runs or waits for a processor, by pid."""
     found = {}
-    for leader in (pid for own in processes_of_pods(cluster.local).values() for pid in own):
+    for leader in (pid for own in cluster.driver.pod_processes().values() for pid in own):
         with suppress(psutil.Error):  # the process has ended
             for one in (psutil.Process(leader), *psutil.Process(leader).children(recursive=True)):
                 if any((stat := stat_of(thread.id)) and stat.state == "R" for thread in one.threads()):
@@ -179,7 +178,7 @@ class _DependencyTrial:
         found.liveness_kills = [{"workload": workload, "container": name} for workload, name in killed]
         if found.unrecovered:
             self._cluster.say("restarting the callers, which did not recover")
-            groups = processes_of_pods(self._cluster.local)
+            groups = self._cluster.driver.pod_processes()
             local_pods.kill({uid: groups.get(uid, ()) for uid in self._pods})  # only ever in a temporary cluster
         is_certain = self._is_stuck or "retry-storm" in found.defects()
         if found.defects() and not is_certain and (found.unrecovered or len(self._stalls_s) > _STALLS_MAX):
@@ -217,14 +216,14 @@ class _DependencyTrial:
     async def _errors(self, times: int) -> dict[str, str]:
         """Request each URL this often, but a flaky one only once. Return the errors by URL."""
         asked = (
-            unanswered_urls([one], self._cluster.local, 2 * self._slack, times=1 if one.url in self._flaky else times)
+            unanswered_urls([one], self._cluster.driver, 2 * self._slack, times=1 if one.url in self._flaky else times)
             for one in self._cluster.target.urls
         )
         return {url: why for errors in await asyncio.gather(*asked) for url, why in errors.items()}
 
     async def _request(self, url: TargetUrl) -> float:
         began_s = self._now_s()
-        if await UrlUser(url, self._cluster.local, self._cluster.clock, self._slack * _WAIT_S_MAX).failure():
+        if await UrlUser(url, self._cluster.driver, self._cluster.clock, self._slack * _WAIT_S_MAX).failure():
             self._failing.add(self._shown(url.url))
         return self._now_s() - began_s
 
@@ -291,7 +290,7 @@ class _DependencyTrial:
 
     async def _is_restarting(self) -> bool:
         """Whether a caller is being killed, waits for its restart, or has not become Ready since."""
-        running = processes_of_pods(self._cluster.local)
+        running = self._cluster.driver.pod_processes()
         return (await self._has_killed() and self._kills.total() > self._restarts()) or any(
             pod.uid not in running or (pod.restarts > self._pods[pod.uid].restarts and not pod.ready)
             for pod in self._cluster.pods.views()

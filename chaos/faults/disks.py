@@ -28,7 +28,8 @@ from pathlib import Path
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.remote import RemoteCluster
+from chaos.cluster.damage_notes import is_same_file, write_note
+from chaos.cluster.driver import Capability
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, integer, known, word
@@ -54,7 +55,7 @@ class DiskFault(Fault):
     target = "leader"
 
     def missing(self, cluster: TestCluster) -> str | None:
-        if cluster.local.spec.store:
+        if cluster.driver.spec.store:
             return "the state is in etcd, so replicas have no disk"
         return None
 
@@ -79,10 +80,10 @@ class DiskFault(Fault):
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         """Disarm all failpoints and start the replica."""
         name = undo.args["name"]
-        if name not in cluster.local.names:
+        if name not in cluster.driver.names:
             return
-        await run_in_thread(cluster.local.arm, name, "")
-        await run_in_thread(cluster.local.start, name)
+        await run_in_thread(cluster.processes.arm, name, "")
+        await run_in_thread(cluster.driver.start, name)
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         """Report whether all victims are out of service."""
@@ -100,7 +101,7 @@ class DiskFull(DiskFault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        real = small_disk_missing() is None and not cluster.local.remote
+        real = small_disk_missing() is None and cluster.driver.can(Capability.DATA_FILES)
         how = "its data moves to a small file system, which is filled" if real else "a failpoint fails every write"
         undo = [{"name": name, "mounted": real} for name in targets]
         return self._planned(
@@ -114,7 +115,7 @@ class DiskFull(DiskFault):
                 await restart(cluster, name, disk.move_in)
                 await run_in_thread(disk.fill)
             else:
-                armed(cluster, name, await run_in_thread(cluster.local.arm, name, _FULL_SPEC))
+                armed(cluster, name, await run_in_thread(cluster.processes.arm, name, _FULL_SPEC))
         return {"means": "small disk" if injection.args["real"] else "failpoint"}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -123,15 +124,15 @@ class DiskFull(DiskFault):
             await super().undo(cluster, undo)
             return
         disk = SmallDisk(cluster.local.replica_dir(name))
-        if not disk.mounted and cluster.local.processes.pid(name) is None:
+        if not disk.mounted and cluster.processes.pid(name) is None:
             await run_in_thread(disk.settle)  # an interrupted runner may have left a half-finished move
         if disk.mounted:
             await run_in_thread(disk.relieve)
-            if name not in cluster.local.names:  # the replica was removed from the cluster meanwhile
+            if name not in cluster.driver.names:  # the replica was removed from the cluster meanwhile
                 await run_in_thread(disk.move_out)
                 return
             # The data are moved back only after the replica serves again.
-            await run_in_thread(cluster.local.start, name)
+            await run_in_thread(cluster.driver.start, name)
             await until_serving(cluster, name)
             await restart(cluster, name, disk.move_out, keep_leader=False)
         await super().undo(cluster, undo)
@@ -156,7 +157,7 @@ class DiskError(DiskFault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         for name in injection.victims:
-            armed(cluster, name, await run_in_thread(cluster.local.arm, name, injection.args["spec"]))
+            armed(cluster, name, await run_in_thread(cluster.processes.arm, name, injection.args["spec"]))
         return {"means": "failpoint"}
 
 
@@ -176,13 +177,13 @@ class DiskDelay(DiskFault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         for name in injection.victims:
-            armed(cluster, name, await run_in_thread(cluster.local.arm, name, injection.args["spec"]))
+            armed(cluster, name, await run_in_thread(cluster.processes.arm, name, injection.args["spec"]))
         return {"means": "failpoint"}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         """Report whether all victims have logged that they armed the failpoint."""
         logged = f"spec={injection.args['spec']}"
-        logs = (cluster.local.processes.log_tail(name, _LOG_LINES, _LOG_BYTES) for name in injection.victims)
+        logs = (cluster.driver.log_tail(name, _LOG_LINES, _LOG_BYTES) for name in injection.victims)
         return {"bit": all(logged in log for log in logs)}
 
 
@@ -210,10 +211,10 @@ class LoseUnsynced(DiskFault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         lost = 0
         for name in injection.victims:
-            armed(cluster, name, await run_in_thread(cluster.local.arm, name, "wal.sync.before=kill"))
+            armed(cluster, name, await run_in_thread(cluster.processes.arm, name, "wal.sync.before=kill"))
             await until_dead(cluster, name, "wrote nothing, so there is no data without fsync to lose")
-            await run_in_thread(cluster.local.arm, name, "")
-            lost += await run_in_thread(cluster.local.cut_tail, name, injection.args["keep"][name])
+            await run_in_thread(cluster.processes.arm, name, "")
+            lost += await run_in_thread(cluster.processes.cut_tail, name, injection.args["keep"][name])
         seen = f"{', '.join(injection.victims)} died, and {lost} bytes of its last record were lost" if lost else ""
         return {"bytes_lost": lost, "proved": {UNSYNCED_TAIL: seen}}
 
@@ -235,12 +236,9 @@ class Tear(LoseUnsynced):
         if word(self.name, params, "where", "wal", ("wal", "snapshot")) == "wal":
             return super().plan(cluster, targets, {}, rand)
         _one(self.name, targets)
-        if isinstance(cluster.local, RemoteCluster):
-            raise ConfigError(
-                f"{self.name}: chaos agents can tear only the log; to damage a snapshot, use flip (where: snapshot)"
-            )
+        cluster.driver.require(Capability.DATA_FILES, ConfigError, self.name)
         percent = rand.randint(*self.kept)
-        note = cluster.local.root / "chaos" / f"torn-{targets[0]}"
+        note = cluster.driver.root / "chaos" / f"torn-{targets[0]}"
         says = f"kill -9 {targets[0]}, and only {percent} % of its newest snapshot stays"
         return self._planned(
             cluster, targets, {"snapshot_percent": percent}, [{"name": targets[0], "note": str(note)}], says
@@ -253,7 +251,7 @@ class Tear(LoseUnsynced):
         if "snapshot_percent" not in injection.args:
             return await super().inject(cluster, injection)
         name, note = injection.victims[0], Path(injection.undo[0].args["note"])
-        await run_in_thread(cluster.local.kill, name)
+        await run_in_thread(cluster.processes.kill, name)
         try:
             path, _, last = await run_in_thread(damage.rot_target, cluster.local.replica_dir(name), "snapshot")
         except ConfigError as error:
@@ -263,10 +261,10 @@ class Tear(LoseUnsynced):
         await run_in_thread(
             shutil.copy, path, _kept(note)
         )  # copies the file mode too, because the snapshot contains secrets
-        _write_note(note, f"{path}\n{path.stat().st_ino}\n")
+        write_note(note, f"{path}\n{path.stat().st_ino}\n")
         keep = max(1, size * injection.args["snapshot_percent"] // 100)
         await run_in_thread(os.truncate, path, keep)
-        await run_in_thread(cluster.local.start, name)
+        await run_in_thread(cluster.driver.start, name)
         await until_known(cluster, name)
         return {"torn": f"{path.name} after {keep} of {size} bytes"}
 
@@ -275,14 +273,14 @@ class Tear(LoseUnsynced):
         replica later."""
         if "snapshot_percent" not in injection.args:
             return await super().proof(cluster, injection)
-        return {"bit": True, "refused_to_start": cluster.local.processes.pid(injection.victims[0]) is None}
+        return {"bit": True, "refused_to_start": cluster.processes.pid(injection.victims[0]) is None}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         note = Path(undo.args["note"]) if "note" in undo.args else None
         if note is not None and note.exists():
-            await run_in_thread(cluster.local.kill, undo.args["name"], signal.SIGKILL)
+            await run_in_thread(cluster.processes.kill, undo.args["name"], signal.SIGKILL)
             path, inode = note.read_text().splitlines()
-            if _is(Path(path), inode):
+            if is_same_file(Path(path), inode):
                 await run_in_thread(os.replace, _kept(note), path)
             _kept(note).unlink(missing_ok=True)
             note.unlink()
@@ -304,55 +302,31 @@ class Flip(DiskFault):
         place = integer(self.name, {"place": rand.randint(0, 999_999)}, "place", 0, 0, 999_999)
         says = f"kill -9 {targets[0]}, and one bit of its {where} is flipped"
         args = {"where": where, "place": place, "bit": rand.randint(0, 7)}
-        note = cluster.local.root / "chaos" / f"flipped-{targets[0]}"
-        return self._planned(cluster, targets, args, [{"name": targets[0], "note": str(note)}], says)
+        return self._planned(cluster, targets, args, [{"name": targets[0]}], says)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         name, args = injection.victims[0], injection.args
-        if isinstance(cluster.local, RemoteCluster):
-            await run_in_thread(cluster.local.kill, name)
-            offset = await run_in_thread(cluster.local.flip, name, args["where"], args["place"], args["bit"])
-            await run_in_thread(cluster.local.start, name)
-            await until_known(cluster, name)
-            return {"flipped": f"{args['where']} at {offset}"}
-        directory, note = cluster.local.replica_dir(name), Path(injection.undo[0].args["note"])
-        await run_in_thread(cluster.local.kill, name)
-        try:
-            path, low, high = await run_in_thread(damage.rot_target, directory, args["where"])
-        except ConfigError as error:
-            raise FaultError(str(error)) from error
-        offset = low + (high - low) * args["place"] // 1_000_000
-        before = path.read_bytes()[offset]
-        # Undoing needs the position of the bit, so it is written to disk before the bit is changed.
-        _write_note(note, f"{path}\n{offset}\n{before}\n{path.stat().st_ino}\n")
-        await run_in_thread(damage.flip_bit, path, offset, args["bit"])
-        await run_in_thread(cluster.local.start, name)
+        await run_in_thread(cluster.processes.kill, name)
+        flipped = await run_in_thread(cluster.processes.flip, name, args["where"], args["place"], args["bit"])
+        await run_in_thread(cluster.driver.start, name)
         await until_known(cluster, name)
-        return {"flipped": f"{path.name} at {offset}"}
+        return {"flipped": flipped}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         """Report that a changed bit always counts as damage. Whether and how the replica detected it is read from the
         replica later."""
-        runs = cluster.local.processes.pid(injection.victims[0]) is not None
+        runs = cluster.processes.pid(injection.victims[0]) is not None
         return {"bit": True, "refused_to_start": not runs}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        note, name = Path(undo.args["note"]), undo.args["name"]
-        if isinstance(cluster.local, RemoteCluster):
-            await run_in_thread(cluster.local.flip_back, name)
-        elif note.exists():
-            path, offset, byte, inode = note.read_text().splitlines()
-            await run_in_thread(cluster.local.kill, name, signal.SIGKILL)
-            if _is(Path(path), inode):
-                await run_in_thread(damage.restore, Path(path), int(offset), int(byte))
-            note.unlink()
+        await run_in_thread(cluster.processes.flip_back, undo.args["name"])
         await super().undo(cluster, undo)
 
 
 async def until_known(cluster: TestCluster, name: str) -> None:
     """Wait until a damaged replica has exited, because it detected the damage, or serves."""
     deadline_s = cluster.clock.monotonic() + _DIES_S
-    while cluster.local.processes.pid(name) is not None and cluster.clock.monotonic() < deadline_s:
+    while cluster.processes.pid(name) is not None and cluster.clock.monotonic() < deadline_s:
         answer = (await cluster.replicas.statuses()).get(name)
         if answer is not None and answer.ready:
             return
@@ -364,20 +338,8 @@ def _one(fault: str, targets: Sequence[str]) -> None:
         raise ConfigError(f"{fault}: one replica at a time, not {', '.join(targets)}")
 
 
-def _is(path: Path, inode: str) -> bool:
-    """Report whether the path is still the damaged file. The replica may have moved that file away and created a new
-    one with its name."""
-    return path.exists() and path.stat().st_ino == int(inode)
-
-
 def _kept(note: Path) -> Path:
     return note.with_suffix(".kept")
-
-
-def _write_note(note: Path, text: str) -> None:
-    temporary = note.with_suffix(".tmp")
-    temporary.write_text(text)
-    temporary.replace(note)  # the file is replaced atomically, even if this process is killed
 
 
 FAULTS: Final[tuple[Fault, ...]] = (DiskFull(), DiskError(), DiskDelay(), LoseUnsynced(), Tear(), Flip())
@@ -396,7 +358,7 @@ async def until_dead(cluster: TestCluster, name: str, otherwise: str, within_s: 
         FaultError: it did not end in time; ``otherwise`` says what that means.
     """
     deadline_s = cluster.clock.monotonic() + within_s
-    while cluster.local.processes.pid(name) is not None:
+    while cluster.processes.pid(name) is not None:
         if cluster.clock.monotonic() > deadline_s:
             raise FaultError(f"{name} did not die within {within_s:g} s: it {otherwise}")
         await cluster.clock.sleep(_POLL_S)

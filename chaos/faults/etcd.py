@@ -28,7 +28,7 @@ class _OnEtcd(Fault):
     params: Mapping[str, str] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
-        return None if cluster.local.spec.store else f"it needs a cluster on etcd: {hints.start(store='etcd')}"
+        return None if cluster.driver.spec.store else f"it needs a cluster on etcd: {hints.start(store='etcd')}"
 
 
 class StoreFull(_OnEtcd):
@@ -78,7 +78,7 @@ class StoreMemberReplace(_OnEtcd):
         return Injection(self.name, tuple(targets), {"down": list(targets)}, undo, quorum_lost=False, says=says)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        await run_in_thread(cluster.local.kill, injection.victims[0])
+        await run_in_thread(cluster.processes.kill, injection.victims[0])
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -106,8 +106,8 @@ FAULTS: Final[tuple[Fault, ...]] = (StoreFull(), StoreDefragment(), StoreMemberR
 
 async def _maintain(cluster: TestCluster, method: str, request: object) -> None:
     """Call a method of the service Maintenance on each running member."""
-    for member in (one for one in cluster.local.spec.store if one.name in cluster.local.running()):
-        async with new_channel(member.client, credentials=cluster.local.credentials()) as channel:
+    for member in (one for one in cluster.driver.spec.store if one.name in cluster.driver.running()):
+        async with new_channel(member.client, credentials=cluster.driver.credentials()) as channel:
             try:
                 await getattr(MaintenanceStub(channel), method)(request, timeout=_CALL_S, wait_for_ready=True)
             except grpc.aio.AioRpcError as error:

@@ -81,7 +81,7 @@ class Tenant(Fault):
         return Injection(self.name, (), args, (Undo(self.name, {}),), quorum_lost=False, says=says)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        async with tenant.administrator(cluster.local) as client:
+        async with tenant.administrator(cluster.driver) as client:
             await tenant.create_tenant(client, injection.args["pods"])
             await client.create("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", [_ETCD_BINDING])
         keys = [tenant.KEY_PREFIX + b"idle-%d" % n for n in range(injection.args["keys"])]
@@ -92,13 +92,13 @@ class Tenant(Fault):
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        async with tenant.administrator(cluster.local) as client:
+        async with tenant.administrator(cluster.driver) as client:
             await tenant.remove(client, tenant.TENANT)
         outcome = await cluster.kv.delete(tenant.KEY_PREFIX, range_end=prefix_end(tenant.KEY_PREFIX))
         if not isinstance(outcome, Acknowledged):
             raise FaultError(f"the keys of the tenant may be left at {tenant.KEY_PREFIX.decode()}: {outcome}")
-        if cluster.local.spec.tls:
-            files = cluster.local.pki.files(_ETCD_USER)
+        if cluster.driver.spec.tls:
+            files = cluster.driver.pki.files(_ETCD_USER)
             files.cert.unlink(missing_ok=True)
             files.key.unlink(missing_ok=True)
 
@@ -125,7 +125,7 @@ class _Generated(Fault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         name, order = injection.args["generator"], await self._order(cluster, injection)
         prefix = cluster.local.enter(injection.victims[0]) if injection.victims else ()
-        await run_in_thread(Generators(cluster.local.root).start, name, order, prefix)
+        await run_in_thread(Generators(cluster.driver.root).start, name, order, prefix)
         # On a busy machine, the start and the handshakes take seconds, which must not count as time of the fault.
         await until_tally(cluster, name, lambda tally: tally.ended > 0, _STARTED_S, "a client gets its first answer")
         return {}
@@ -152,7 +152,7 @@ class _Generated(Fault):
         accounts = (
             [tenant.DAEMON] if self.prepares else [tenant.NOISY, *([tenant.RIVAL] if behaviour == "fight" else [])]
         )
-        async with tenant.administrator(local) as client:
+        async with tenant.administrator(cluster.driver) as client:
             tokens = [await tenant.token_of(client, tenant.TENANT, account) for account in accounts if spec.tls]
         return replace(order, endpoints=[replica.metrics for replica in spec.replicas], tokens=tokens)
 
@@ -164,9 +164,9 @@ class _Generated(Fault):
         return {"bit": tally.answered + tally.refused > 0, "clients": injection.args["clients"], **counts, **sessions}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        await run_in_thread(Generators(cluster.local.root).stop, undo.args["generator"])
+        await run_in_thread(Generators(cluster.driver.root).stop, undo.args["generator"])
         if undo.args["behaviour"] == "agents":
-            async with tenant.administrator(cluster.local) as client:
+            async with tenant.administrator(cluster.driver) as client:
                 await tenant.remove(client, undo.args["generator"])
 
 
@@ -180,7 +180,7 @@ class Flood(_Generated):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         requests = word(self.name, params, "requests", "list", _FLOODS)
-        if requests.startswith("etcd-") and cluster.local.spec.store:
+        if requests.startswith("etcd-") and cluster.driver.spec.store:
             raise ImpossibleError(f"{self.name}: the state is in etcd, so the replicas do not serve the etcd API")
         return self._planned(params, rand, requests, f"clients {_FLOODS[requests]}")
 
@@ -219,7 +219,7 @@ class SteadyCrowd(_Generated):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         name, clients = injection.args["generator"], injection.args["clients"]
         if injection.args["behaviour"] == "agents":
-            async with tenant.administrator(cluster.local) as client:
+            async with tenant.administrator(cluster.driver) as client:
                 await tenant.create_nodes(client, name, clients)
         await super().inject(cluster, injection)
         await until_tally(cluster, name, lambda tally: tally.complete_s > 0, _CONNECTED_S, f"{clients} clients connect")
@@ -247,13 +247,13 @@ class Disconnect(Fault):
         if not injection.args["away"]:
             raise FaultError(f"{self.name} needs clients: put the action crowd before it")
         for name, clients in injection.args["away"].items():
-            Generators(cluster.local.root).disconnect(name, clients)
+            Generators(cluster.driver.root).disconnect(name, clients)
         for name in injection.args["away"]:
             await until_tally(cluster, name, lambda tally: tally.away > 0, _STARTED_S, "the clients are disconnected")
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        Generators(cluster.local.root).disconnect(undo.args["generator"], 0)
+        Generators(cluster.driver.root).disconnect(undo.args["generator"], 0)
 
 
 FAULTS: Final[tuple[Fault, ...]] = (Tenant(), Flood(), DnsFlood(), SteadyCrowd(), Disconnect())
@@ -285,7 +285,7 @@ async def until_tally(
 
 
 def _tally_of(cluster: TestCluster, generator: str) -> GeneratorTally:
-    generators = Generators(cluster.local.root)
+    generators = Generators(cluster.driver.root)
     if (why := generators.why_ended(generator)) is not None:
         raise FaultError(f"the load generator {generator} has ended: {why}")
     return generators.files(generator).tally()

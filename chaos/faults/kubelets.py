@@ -45,10 +45,10 @@ class KubeletFault(Fault):
     params: Mapping[str, str] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
-        spec = cluster.local.spec
+        spec = cluster.driver.spec
         if spec.hosts != "netns" or not spec.tls:
             return f"kubelets need a cluster with TLS and {hints.options(hosts='netns')} (root)"
-        return kubelet_machine.missing(cluster.local.root)
+        return kubelet_machine.missing(cluster.driver.root)
 
 
 class KubeletAdd(KubeletFault):
@@ -64,7 +64,7 @@ class KubeletAdd(KubeletFault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         client = cluster.client
-        endpoint, authorities = cluster.local.spec.endpoints[0], cluster.local.pki.admin.ca.read_bytes()
+        endpoint, authorities = cluster.driver.spec.endpoints[0], cluster.driver.pki.admin.ca.read_bytes()
         token = await KubeletTokens(client, clock=cluster.clock, rand=cluster.rand).create(endpoint, authorities, 900)
         command = kubeadm_command(endpoint, token, authorities)
         await run_in_thread(_hosts(cluster).ensure)
@@ -155,7 +155,7 @@ def _hosts(cluster: TestCluster) -> Hosts:
 
 
 def _machine(cluster: TestCluster, name: str) -> KubeletMachine:
-    return KubeletMachine(cluster.local.root / "kubelets" / name, _hosts(cluster), name)
+    return KubeletMachine(cluster.driver.root / "kubelets" / name, _hosts(cluster), name)
 
 
 async def _join(cluster: TestCluster, name: str, command: str) -> None:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.observe import processes_of_pods, view
+from chaos.cluster.observe import view
 from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
 from chaos.faults.fault import Fault, integer, known, nodes_only
 from chaos.faults.machines import OnMachines, machines_of
@@ -110,13 +110,13 @@ class KeptPods(_PodsOnMachines):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         await super().inject(cluster, injection)
-        pods, processes = map(view, await self._pods(cluster)), processes_of_pods(cluster.local)
+        pods, processes = map(view, await self._pods(cluster)), cluster.driver.pod_processes()
         self._started = {pod.uid: (pod.name, processes.get(pod.uid, ())) for pod in pods}
         return {}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         staying = {pod.uid for pod in map(view, await self._pods(cluster)) if not pod.deleting}
-        processes = processes_of_pods(cluster.local)
+        processes = cluster.driver.pod_processes()
         ended = [
             f"{name} {'lost its process' if uid in staying else 'was deleted'}"
             for uid, (name, groups) in self._started.items()
@@ -137,7 +137,7 @@ class FillDisk(_PodsOnMachines):
         return [("Deployment", "fill", replicated(f"fill-{node}", 1, pod))]
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        disks = {name: shutil.disk_usage(cluster.local.node_dir(name)) for name in injection.victims}
+        disks = {name: shutil.disk_usage(machines_of(cluster).node_dir(name)) for name in injection.victims}
         return fill_proof({name: disk.used / disk.total for name, disk in disks.items()}, await self._pods(cluster))
 
 

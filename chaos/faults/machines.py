@@ -8,23 +8,20 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import Capability
+from chaos.cluster.machine_cluster import MachineCluster, require_machines
 from chaos.cluster.machines import Machines
 from chaos.cluster.selectors import quorum_lost
-from chaos.cluster.undo import JSON, DeviationError, ImpossibleError, Injection, Undo
+from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
 from chaos.faults.fault import Fault, known, nodes_only, word
 from controlplane.base.rand import Rand
 
 __all__ = ["FAULTS", "OnFleet", "OnMachines", "healthy_machine", "machines_of"]
 
-_NEEDS_MACHINES: Final = "it needs an experiment with the setting `machines` (root)"
-
 
 def machines_of(cluster: TestCluster) -> MachineCluster:
     """Return the machines of the cluster. Raises ImpossibleError if it is a cluster of processes."""
-    if not isinstance(cluster.local, MachineCluster):
-        raise ImpossibleError(f"this cluster has no machines: {_NEEDS_MACHINES}")
-    return cluster.local
+    return require_machines(cluster.driver)
 
 
 class OnMachines(Fault):
@@ -33,14 +30,14 @@ class OnMachines(Fault):
     params: Mapping[str, str] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
-        return None if isinstance(cluster.local, MachineCluster) else _NEEDS_MACHINES
+        return cluster.driver.refusal(Capability.MACHINE_FAULTS)
 
 
 class OnFleet(OnMachines):
     """A fault that needs the equipment and the clients of the workload ``fleet``."""
 
     def missing(self, cluster: TestCluster) -> str | None:
-        return super().missing(cluster) or (None if machines_of(cluster).is_fleet else "it needs the workload `fleet`")
+        return super().missing(cluster) or (None if cluster.driver.is_fleet else "it needs the workload `fleet`")
 
 
 def healthy_machine(cluster: TestCluster) -> str:
@@ -50,7 +47,7 @@ def healthy_machine(cluster: TestCluster) -> str:
     def harm(name: str) -> tuple[bool, int]:
         return any(name in one.args.get("down", ()) for one in faults), sum(name in one.victims for one in faults)
 
-    return min(cluster.local.names, key=harm)
+    return min(cluster.driver.names, key=harm)
 
 
 class _MachineAway(OnMachines):

@@ -128,7 +128,7 @@ class KillBinding(ManagerFault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         last = await cluster.patiently(lambda: appointment(cluster.kv))
         for name, process in injection.args["processes"].items():
-            armed(cluster, name, await run_in_thread(cluster.local.arm, name, f"bind.before={self.act}"))
+            armed(cluster, name, await run_in_thread(cluster.processes.arm, name, f"bind.before={self.act}"))
             # Without a handler for this signal, the process would be terminated by it.
             listens = partial(catches, process[0], signal.SIGUSR2)
             await _until(cluster, listens, f"the manager of {name} takes failpoints")
@@ -138,9 +138,9 @@ class KillBinding(ManagerFault):
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         """Disarm the failpoints, also in a manager that was started since."""
         name = undo.args["name"]
-        if name not in cluster.local.names:
+        if name not in cluster.driver.names:
             return
-        await run_in_thread(cluster.local.arm, name, "")
+        await run_in_thread(cluster.processes.arm, name, "")
         process = manager_process(cluster.local, name)
         # A manager that has no signal handler yet reads the file when it installs the handler.
         if process is not None and catches(process[0], signal.SIGUSR2):

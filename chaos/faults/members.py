@@ -15,6 +15,7 @@ from typing import Final
 
 from chaos import releases
 from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.driver import Capability
 from chaos.cluster.selectors import TargetError, quorum_lost
 from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults.disks import until_dead
@@ -54,7 +55,7 @@ class MemberReplace(Fault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         def lose() -> None:
-            cluster.local.kill(injection.victims[0])
+            cluster.processes.kill(injection.victims[0])
             cluster.local.destroy_replica_data(injection.victims[0])
 
         await run_in_thread(lose)
@@ -80,7 +81,7 @@ class Diverge(MemberReplace):
         await cluster.kv.put(_FORGED_KEY, value)
         await cluster.kv.delete(_FORGED_KEY)  # no client reads the wrong value, but the hash of the state keeps it
         await cluster.replicas.until_caught_up(_SERVE_TIMEOUT_S, lambda: None)
-        await run_in_thread(cluster.local.kill, name)
+        await run_in_thread(cluster.processes.kill, name)
         if not await run_in_thread(damage.forge, cluster.local.replica_dir(name), value, bytes(len(value))):
             raise FaultError(f"the log of {name} does not contain the test's write; repeat the experiment")
         await start(cluster, name)
@@ -126,9 +127,9 @@ class MemberAdd(Fault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        if cluster.local.spec.store:
+        if cluster.driver.spec.store:
             raise ConfigError(f"{self.name}: the state is in etcd, not in the replicas")
-        _, replica = cluster.local.spec.with_replica()
+        _, replica = cluster.driver.spec.with_replica()
         undo = (Undo(self.name, {"remove": replica.name}),)
         return Injection(
             self.name, (replica.name,), {}, undo, quorum_lost=False, says=f"{replica.name} joins as a learner"
@@ -147,7 +148,7 @@ class MemberAdd(Fault):
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         name = undo.args["remove"]
-        replica = next((r for r in cluster.local.spec.replicas if r.name == name), None)
+        replica = next((r for r in cluster.driver.spec.replicas if r.name == name), None)
         if replica is None:
             return
         async with _members(cluster, without=name) as client:
@@ -171,23 +172,17 @@ class RollingRestart(Fault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        if strange := [name for name in targets if name not in cluster.local.names]:
+        if strange := [name for name in targets if name not in cluster.driver.names]:
             raise ConfigError(f"{self.name}: {', '.join(strange)}: must be a replica or a node; for pods, use rollout")
         release = str(params.get("release", ""))
-        if release and cluster.local.remote:
-            raise ImpossibleError(
-                f"{self.name}: chaos agents start a process only with the command in its "
-                "configuration, not as another release"
-            )
+        if release:
+            cluster.driver.require(Capability.OTHER_RELEASE, ImpossibleError, self.name)
         if release == "newest":
             release = releases.newest()
         if release not in ("", releases.newest()):
             raise ConfigError(f"{self.name}: a running cluster mixes only with release {releases.newest()}: use newest")
-        if cluster.local.remote and (nodes := sorted(set(targets) - set(cluster.seen.replicas))):
-            raise ImpossibleError(
-                f"{self.name} of {', '.join(nodes)}: chaos agents do not report the port that shows whether a "
-                "node's agent serves; use replicas"
-            )
+        if nodes := sorted(set(targets) - set(cluster.seen.replicas)):
+            cluster.driver.require(Capability.RESTART_AGENTS, ImpossibleError, f"{self.name} of {', '.join(nodes)}")
         order = sorted(targets, key=lambda name: (name == cluster.seen.leader, name))
         undo = tuple(Undo(self.name, {"upgrade" if release else "start": name}) for name in order)
         one = [name for name in order if name in cluster.seen.replicas][:1]
@@ -201,7 +196,7 @@ class RollingRestart(Fault):
         source = None
         if release := injection.args.get("release"):
             source = await run_in_thread(
-                releases.source_of, release, cluster.local.root / "chaos" / "releases" / release
+                releases.source_of, release, cluster.driver.root / "chaos" / "releases" / release
             )
         for name in injection.victims:
             await _replace(cluster, name, source, spare=not injection.quorum_lost)
@@ -210,7 +205,7 @@ class RollingRestart(Fault):
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         if (name := undo.args.get("upgrade")) is None:
             await start(cluster, undo.args["start"])
-        elif name in cluster.local.names:
+        elif name in cluster.driver.names:
             await _replace(cluster, name, None, spare=True)
 
 
@@ -225,7 +220,7 @@ class MoveLeader(Fault):
     def missing(self, cluster: TestCluster) -> str | None:
         return (
             "a lease in etcd decides who leads here, so leadership cannot be moved"
-            if cluster.local.spec.store
+            if cluster.driver.spec.store
             else None
         )
 
@@ -268,8 +263,8 @@ async def restart(cluster: TestCluster, name: str) -> None:
     Raises:
         DeviationError: it does not serve in time.
     """
-    replica = name in {r.name for r in cluster.local.spec.replicas}
-    await run_in_thread(cluster.local.stop if replica else cluster.local.kill, name)
+    replica = name in {r.name for r in cluster.driver.spec.replicas}
+    await run_in_thread(cluster.processes.stop if replica else cluster.processes.kill, name)
     await start(cluster, name)
     deadline_s = cluster.clock.monotonic() + _SERVE_TIMEOUT_S
     while not await (_replica_serves if replica else _agent_serves)(cluster, name):
@@ -285,10 +280,10 @@ async def _replace(cluster: TestCluster, name: str, source: Path | None, *, spar
         await _until_spared(cluster, name)
     if name in cluster.seen.nodes:
         await _until_pods_ready(cluster, name)
-    if source is None:
-        cluster.local.sources.pop(name, None)
-    else:
+    if source is not None:
         cluster.local.sources[name] = source
+    elif cluster.driver.can(Capability.OTHER_RELEASE):
+        cluster.local.sources.pop(name, None)
     await restart(cluster, name)
 
 
@@ -342,7 +337,7 @@ async def _agent_serves(cluster: TestCluster, name: str) -> bool:
 
 
 def _one_replica(fault: str, cluster: TestCluster, targets: Sequence[str]) -> str:
-    if cluster.local.spec.store:
+    if cluster.driver.spec.store:
         raise ConfigError(f"{fault}: the state is in etcd, not in the replicas")
     if len(targets) != 1 or targets[0] not in cluster.seen.replicas:
         raise ConfigError(f"{fault}: {', '.join(targets)}: must be one replica")
@@ -353,8 +348,8 @@ def _one_replica(fault: str, cluster: TestCluster, targets: Sequence[str]) -> st
 
 def _members(cluster: TestCluster, *, without: str = "") -> MembersClient:
     """Return a client of the other replicas, because the replica that leaves may not answer."""
-    endpoints = [r.client for r in cluster.local.spec.replicas if r.name != without]
-    return MembersClient(endpoints, credentials=cluster.local.credentials())
+    endpoints = [r.client for r in cluster.driver.spec.replicas if r.name != without]
+    return MembersClient(endpoints, credentials=cluster.driver.credentials())
 
 
 async def _find(cluster: TestCluster, client: MembersClient, name: str) -> rpc_pb2.Member | None:
@@ -366,7 +361,7 @@ async def _find(cluster: TestCluster, client: MembersClient, name: str) -> rpc_p
 
 async def _rejoin(cluster: TestCluster, name: str, old_id: int) -> None:
     """Remove the old member if it still exists, and add the replica as a new member."""
-    if name not in {r.name for r in cluster.local.spec.replicas}:
+    if name not in {r.name for r in cluster.driver.spec.replicas}:
         return
     async with _members(cluster, without=name) as client:
         member = await _find(cluster, client, name)
@@ -395,7 +390,7 @@ async def _promoted(cluster: TestCluster, client: MembersClient, name: str) -> N
     """Wait until the member has caught up, and promote it to a voter."""
     deadline_s = cluster.clock.monotonic() + _CHANGE_TIMEOUT_S
     while True:
-        cluster.local.check_alive([name])
+        cluster.driver.check_alive([name])
         member = await _find(cluster, client, name)
         if member is None:
             raise FaultError(f"{name} is not a member any more")

@@ -36,7 +36,7 @@ class SnapshotWrite(Fault):
     params: Mapping[str, str] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
-        return "the state is in etcd, which writes its own snapshots" if cluster.local.spec.store else None
+        return "the state is in etcd, which writes its own snapshots" if cluster.driver.spec.store else None
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
@@ -70,14 +70,14 @@ class KillCutting(DiskFault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         seen = []
         for name in injection.victims:
-            armed(cluster, name, await run_in_thread(cluster.local.arm, name, "snapshot.write.after=kill"))
+            armed(cluster, name, await run_in_thread(cluster.processes.arm, name, "snapshot.write.after=kill"))
             asking = asyncio.create_task(_cut_again(cluster, name))
             try:
                 await until_dead(cluster, name, "wrote no snapshot")
             finally:
                 asking.cancel()
                 await asyncio.gather(asking, return_exceptions=True)
-            await run_in_thread(cluster.local.arm, name, "")
+            await run_in_thread(cluster.processes.arm, name, "")
             seen.append(_unfinished(cluster, name, ".tmp"))
         return {"proved": {SNAPSHOT_AT_KILL: "; ".join(seen) if all(seen) else ""}}
 
@@ -101,15 +101,15 @@ class KillReceiving(DiskFault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         name = injection.victims[0]
-        await run_in_thread(cluster.local.kill, name)
+        await run_in_thread(cluster.processes.kill, name)
         # The replica now lacks an entry that will be in no log any more, so the leader must send a snapshot.
         if not isinstance(await cluster.patiently(lambda: cluster.kv.put(AWAY_KEY, name.encode())), Acknowledged):
             raise FaultError(f"no write succeeded while {name} was away")
         await _cut(cluster, [each for each in cluster.seen.replicas if each != name and each not in cluster.seen.down])
-        await run_in_thread(cluster.local.arm, name, "snapshot.receive.write.after=kill")
-        await run_in_thread(cluster.local.start, name)
+        await run_in_thread(cluster.processes.arm, name, "snapshot.receive.write.after=kill")
+        await run_in_thread(cluster.driver.start, name)
         await until_dead(cluster, name, "received no snapshot", _RECEIVES_S)
-        await run_in_thread(cluster.local.arm, name, "")
+        await run_in_thread(cluster.processes.arm, name, "")
         return {"proved": {RECEIVED_AT_KILL: _unfinished(cluster, name, ".part")}}
 
 

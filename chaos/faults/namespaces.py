@@ -57,7 +57,7 @@ class RestoreNamespace(Fault):
     params: Mapping[str, str] = {"namespace": "name of the namespace"}
 
     def missing(self, cluster: TestCluster) -> str | None:
-        if not (cluster.local.root / DISPOSABLE).exists():
+        if not (cluster.driver.root / DISPOSABLE).exists():
             return "it deletes data, so it needs the temporary cluster of `qd chaos app`"
         return None if shutil.which("restic") else NO_RESTIC
 
@@ -70,7 +70,7 @@ class RestoreNamespace(Fault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         namespace, clock = injection.args["namespace"], cluster.clock
-        place = cluster.local.root.absolute() / "backups"
+        place = cluster.driver.root.absolute() / "backups"
         if not place.exists():
             place.mkdir(mode=0o700)
             if why := await _qd(cluster, "backup", "enable", str(place)):
@@ -80,7 +80,7 @@ class RestoreNamespace(Fault):
         saved_s = math.ceil(clock.wall_ms() / 1000)
         await clock.sleep(saved_s - clock.wall_ms() / 1000 + _ARCHIVED_S)
         cluster.say(f"deleting the namespace {namespace}")
-        async with HttpClient(cluster.local.spec.endpoints, cluster.local.credentials()) as http:
+        async with HttpClient(cluster.driver.spec.endpoints, cluster.driver.credentials()) as http:
             await _delete(cluster, http, namespace)
         cluster.say(f"qd backup restore -n {namespace}")
         began_s, moment = clock.monotonic(), f"{datetime.fromtimestamp(saved_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
@@ -137,10 +137,10 @@ async def _doomed_volumes(http: HttpClient, namespace: str) -> list[str]:
 
 async def _qd(cluster: TestCluster, *words: str) -> str:
     """Run a command of ``qd`` on the cluster. Return an empty string, or the end of its output if it failed."""
-    admin = cluster.local.pki.admin.absolute()
-    options = [f"--endpoints={','.join(cluster.local.spec.endpoints)}"]
+    admin = cluster.driver.pki.admin.absolute()
+    options = [f"--endpoints={','.join(cluster.driver.spec.endpoints)}"]
     options += [f"--ca={admin.ca}", f"--cert={admin.cert}", f"--key={admin.key}"]
-    return await run_qd(cluster.local, *words, options=options)
+    return await run_qd(cluster.driver, *words, options=options)
 
 
 FAULTS: Final[tuple[Fault, ...]] = (RestoreNamespace(),)

@@ -70,7 +70,7 @@ class _OnLinks(Fault):
         if not found:
             raise ConfigError(
                 f"{self.name}: between {', '.join(targets)} and {', '.join(others) or 'nobody'} there is no link "
-                f"that {hints.options(hosts=cluster.local.spec.hosts)} can change"
+                f"that {hints.options(hosts=cluster.driver.spec.hosts)} can change"
             )
         return found
 
@@ -228,7 +228,7 @@ class Reset(_Repeated):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         facts = await super().inject(cluster, injection)
         every_s = float(injection.args["figures"]["every_ms"]) / 1000
-        if every_s and cluster.local.spec.hosts == "netns":  # a relay repeats the resets by itself
+        if every_s and cluster.driver.spec.hosts == "netns":  # a relay repeats the resets by itself
             self._drive(injection.args["token"], self._again(cluster, injection, every_s))
         return facts
 

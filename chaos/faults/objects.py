@@ -179,7 +179,7 @@ class NodeAdd(Fault):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         count = integer(self.name, params, "count", 1, 1, NODES_MAX)
-        spec, names = cluster.local.spec, []
+        spec, names = cluster.driver.spec, []
         for _ in range(count):
             spec, node = spec.with_node()
             names.append(node.name)

@@ -18,8 +18,7 @@ from dataclasses import replace
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.observe import containers_of_pods, processes_of_pods
+from chaos.cluster.driver import Capability
 from chaos.cluster.selectors import TargetError, quorum_lost
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults.fault import Fault, known, nodes_only
@@ -45,8 +44,8 @@ class Kill(Fault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        if isinstance(cluster.local, MachineCluster) and split(targets)[1]:
-            raise ImpossibleError("on test machines, kill takes only pods and containers; use pull-plug for a machine")
+        if split(targets)[1] and (why := cluster.driver.refusal(Capability.SIGNAL_PROCESSES)):
+            raise ImpossibleError(why)
         # If an agent is down for longer than its node's deadline, the node counts as dead and its pods are started on
         # other nodes.
         nodes = tuple(name for name in targets if name in cluster.seen.nodes)
@@ -56,7 +55,7 @@ class Kill(Fault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         inside, processes = split(injection.victims)
-        await run_in_thread(lambda: [cluster.local.kill(name) for name in processes])
+        await run_in_thread(lambda: [cluster.processes.kill(name) for name in processes])
         killed = signal_pods(cluster, inside, signal.SIGKILL)
         missed = [name for name in inside if name.startswith("container/") and not killed[name]]
         if missed:
@@ -84,7 +83,7 @@ class Terminate(Fault):
         )
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        killed = [name for name in injection.victims if await run_in_thread(cluster.local.stop, name)]
+        killed = [name for name in injection.victims if await run_in_thread(cluster.processes.stop, name)]
         return {"had_to_be_killed": killed} if killed else {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -109,14 +108,14 @@ class Pause(Fault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         inside, processes = split(injection.victims)
         for name in processes:
-            if not cluster.local.kill(name, signal.SIGSTOP):
+            if not cluster.processes.kill(name, signal.SIGSTOP):
                 raise TargetError(f"{name} is not running now, so it cannot be paused")
         signal_pods(cluster, inside, signal.SIGSTOP)
         return {}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         inside, processes = split(injection.victims)
-        states = {name: await run_in_thread(cluster.local.state, name) for name in processes}
+        states = {name: await run_in_thread(cluster.processes.state, name) for name in processes}
         for name in inside:
             groups = [stat_of(group) for group, _ in identified(cluster, name)]
             states[name] = "T" if groups and all(stat is not None and stat.state == "T" for stat in groups) else "gone"
@@ -127,8 +126,8 @@ class Pause(Fault):
             stat = stat_of(group)
             if stat is not None and stat.start_ticks == start_ticks:
                 os.killpg(group, signal.SIGCONT)
-        if undo.args["continue"] in cluster.local.names:
-            cluster.local.kill(undo.args["continue"], signal.SIGCONT)
+        if undo.args["continue"] in cluster.driver.names:
+            cluster.processes.kill(undo.args["continue"], signal.SIGCONT)
 
 
 class NodeDeath(Fault):
@@ -146,7 +145,7 @@ class NodeDeath(Fault):
         return _injection(self.name, cluster, targets, says, starts=True, excused=tuple(targets))
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        killed = [await run_in_thread(cluster.local.kill_node, name) for name in injection.victims]
+        killed = [await run_in_thread(cluster.processes.kill_node, name) for name in injection.victims]
         return {"pods_killed": sum(killed)}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -171,8 +170,8 @@ class ZoneLoss(Fault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         nodes = [name for name in injection.victims if name in cluster.seen.nodes]
         others = [name for name in injection.victims if name not in nodes]
-        await run_in_thread(lambda: [cluster.local.kill(name) for name in others])
-        return {"pods_killed": sum([await run_in_thread(cluster.local.kill_node, name) for name in nodes])}
+        await run_in_thread(lambda: [cluster.processes.kill(name) for name in others])
+        return {"pods_killed": sum([await run_in_thread(cluster.processes.kill_node, name) for name in nodes])}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         await start(cluster, undo.args["start"])
@@ -183,21 +182,19 @@ FAULTS: Final[tuple[Fault, ...]] = (Kill(), Terminate(), Pause(), NodeDeath(), Z
 
 async def start(cluster: TestCluster, name: str) -> None:
     """Start a process if it is still part of the cluster and does not run. This does not wait until it serves."""
-    if name in cluster.local.names:
-        await run_in_thread(cluster.local.start, name)
+    if name in cluster.driver.names:
+        await run_in_thread(cluster.driver.start, name)
 
 
 def _injection(
     fault: str, cluster: TestCluster, targets: Sequence[str], says: str, *, starts: bool, excused: tuple[str, ...] = ()
 ) -> Injection:
     for name in targets:
-        if not name.startswith(INSIDE) and name not in cluster.local.names:
-            raise ConfigError(f"{fault}: no process {name!r}; there are: {', '.join(cluster.local.names)}")
+        if not name.startswith(INSIDE) and name not in cluster.driver.names:
+            raise ConfigError(f"{fault}: no process {name!r}; there are: {', '.join(cluster.driver.names)}")
     inside, processes = split(targets)
-    if inside and cluster.local.remote:
-        raise ConfigError(
-            f"{fault}: {', '.join(targets)}: processes on other machines cannot receive signals from here"
-        )
+    if inside:
+        cluster.driver.require(Capability.SIGNAL_PODS, ConfigError, f"{fault}: {', '.join(targets)}")
     undo = tuple(Undo(fault, {"start": name}) for name in processes) if starts else ()
     gone = [name for name in processes if name in {*cluster.seen.replicas, *cluster.seen.store}]
     return Injection(
@@ -265,8 +262,8 @@ def _groups(cluster: TestCluster, target: str) -> list[int]:
     _, pod_name, *container = target.split("/")
     uid = next((pod.uid for pod in cluster.pods.views() if pod.name == pod_name), "")
     if not container:
-        return list(processes_of_pods(cluster.local).get(uid, ()))
-    return [group for name, group in containers_of_pods(cluster.local).get(uid, {}).items() if name == container[0]]
+        return list(cluster.driver.pod_processes().get(uid, ()))
+    return [group for name, group in cluster.driver.pod_containers().get(uid, {}).items() if name == container[0]]
 
 
 # -- restarts ----------------------------------------------------------------------------------------------------------
@@ -286,9 +283,9 @@ async def restart(cluster: TestCluster, name: str, change: Callable[[], None], *
         FaultError: the replica does not serve again, or does not lead again.
     """
     led = (await cluster.look()).leader == name
-    await run_in_thread(cluster.local.stop, name)
+    await run_in_thread(cluster.processes.stop, name)
     await run_in_thread(change)
-    await run_in_thread(cluster.local.start, name)
+    await run_in_thread(cluster.driver.start, name)
     if name in cluster.seen.replicas:
         await until_serving(cluster, name)
         if led and keep_leader:
@@ -303,7 +300,7 @@ async def until_serving(cluster: TestCluster, name: str) -> None:
         if answer is not None and answer.ready:
             return
         await cluster.clock.sleep(_ASK_S)
-    log = cluster.local.processes.log_path(name)
+    log = cluster.processes.log_place(name)
     raise FaultError(f"{name} does not serve {_SERVES_S:g} s after its restart; see {log}")
 
 
@@ -317,7 +314,7 @@ async def _lead(cluster: TestCluster, name: str) -> None:
                 seen = await cluster.look()
                 if seen.leader == name:
                     return
-                client = MembersClient(cluster.local.spec.endpoints, credentials=cluster.local.credentials())
+                client = MembersClient(cluster.driver.spec.endpoints, credentials=cluster.driver.credentials())
                 try:
                     await client.move_leader(member_id)
                 except StatusError as error:

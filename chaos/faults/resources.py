@@ -14,12 +14,12 @@ import asyncio
 import os
 import signal
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.cpu_groups import PREFIX, CpuGroup
-from chaos.cluster.memory_hogs import MemoryHogs
-from chaos.cluster.remote import RemoteCluster
+from chaos.cluster.cpu_groups import PREFIX
+from chaos.cluster.driver import Capability
+from chaos.cluster.local import running_pid
 from chaos.cluster.selectors import TargetError
 from chaos.cluster.undo import JSON, Injection, Undo
 from chaos.faults.fault import Fault, integer, known
@@ -48,13 +48,13 @@ class CpuThrottle(Fault):
         known(self.name, params, self.params)
         percent = integer(self.name, params, "percent", 10, 1, 90)
         for name in targets:
-            if name not in cluster.local.names:
-                raise ConfigError(f"{self.name}: no process {name!r}; there are: {', '.join(cluster.local.names)}")
+            if name not in cluster.driver.names:
+                raise ConfigError(f"{self.name}: no process {name!r}; there are: {', '.join(cluster.driver.names)}")
         there = {name for e in cluster.undo.entries if e.injection.fault == self.name for name in e.injection.victims}
         if already := sorted(there & set(targets)):
             # A group inside another group gets no more than the outer one, and would have to be undone first.
             raise TargetError(f"{self.name}: {', '.join(already)} is throttled already: heal that first")
-        kernel = cluster.local.remote or CpuGroup.missing() is None
+        kernel = cluster.driver.can(Capability.CONTROL_GROUPS)
         token = f"{PREFIX}{rand.token(4).hex()}"
         undo = tuple(Undo(self.name, {"token": token, "name": name, "kernel": kernel}) for name in targets)
         how = "control group" if kernel else "by pausing the process repeatedly"
@@ -65,18 +65,15 @@ class CpuThrottle(Fault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         args = injection.args
-        if isinstance(cluster.local, RemoteCluster):
-            await run_in_thread(cluster.local.throttle, args["token"], injection.victims, args["percent"])
-            return {"means": "control group, by an agent"}
-        pids = [_running(cluster, name) for name in injection.victims]
         if args["kernel"]:
-            await run_in_thread(CpuGroup(args["token"]).throttle, pids, args["percent"])
-        else:
-            for name, pid in zip(injection.victims, pids, strict=True):
-                key = f"{args['token']}/{name}"
-                self._stops[key] = 0
-                self._driving[key] = asyncio.create_task(self._stutter(cluster, key, pid, args["percent"] / 100))
-        return {"means": "control group" if args["kernel"] else "signals"}
+            means = await run_in_thread(cluster.processes.throttle, args["token"], injection.victims, args["percent"])
+            return {"means": means}
+        pids = [running_pid(cluster.local, name) for name in injection.victims]
+        for name, pid in zip(injection.victims, pids, strict=True):
+            key = f"{args['token']}/{name}"
+            self._stops[key] = 0
+            self._driving[key] = asyncio.create_task(self._stutter(cluster, key, pid, args["percent"] / 100))
+        return {"means": "signals"}
 
     async def _stutter(self, cluster: TestCluster, key: str, pid: int, share: float) -> None:
         began = stat_of(pid)
@@ -91,29 +88,24 @@ class CpuThrottle(Fault):
             pass  # the process ended: there is nothing left to throttle
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        if isinstance(cluster.local, RemoteCluster):
-            times = await run_in_thread(cluster.local.unthrottle, injection.args["token"], injection.victims)
-        elif injection.args["kernel"]:
-            times = await run_in_thread(CpuGroup(injection.args["token"]).throttled)
+        if injection.args["kernel"]:
+            times = await run_in_thread(cluster.processes.unthrottle, injection.args["token"], injection.victims)
         else:
             times = sum(count for key, count in self._stops.items() if key.startswith(f"{injection.args['token']}/"))
         return {"bit": times > 0, "times_throttled": times}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        key = f"{undo.args['token']}/{undo.args['name']}"
-        if isinstance(cluster.local, RemoteCluster):
-            await run_in_thread(cluster.local.unthrottle, undo.args["token"], [undo.args["name"]])
-            return
         if undo.args["kernel"]:
-            await run_in_thread(CpuGroup(undo.args["token"]).release)
+            await run_in_thread(cluster.processes.unthrottle, undo.args["token"], [undo.args["name"]])
             return
+        key = f"{undo.args['token']}/{undo.args['name']}"
         task = self._driving.pop(key, None)
         self._stops.pop(key, None)
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-        if undo.args["name"] in cluster.local.names:
-            await run_in_thread(cluster.local.kill, undo.args["name"], signal.SIGCONT)
+        if undo.args["name"] in cluster.driver.names:
+            await run_in_thread(cluster.processes.kill, undo.args["name"], signal.SIGCONT)
 
 
 class MemoryPressure(Fault):
@@ -127,11 +119,8 @@ class MemoryPressure(Fault):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         mib = integer(self.name, params, "mib", 512, 1, 1 << 20)
-        if not cluster.local.remote and (why := MemoryHogs.refusal(mib)) is not None:
-            raise TargetError(f"{self.name}: {why}")
+        on = cluster.processes.plan_memory(targets, mib)
         token = f"memory-{rand.token(4).hex()}"
-        # A local cluster has one machine. With agents, the machines of the targets are meant, by default all machines.
-        on = [*targets] or cluster.local.machines() if isinstance(cluster.local, RemoteCluster) else []
         undo = [Undo(self.name, {"token": token, "on": name}) for name in on] or [Undo(self.name, {"token": token})]
         whose = f"the machines of {', '.join(on)}" if on else "the machine"
         return Injection(
@@ -140,39 +129,18 @@ class MemoryPressure(Fault):
         )  # fmt: skip
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        token, mib = injection.args["token"], injection.args["mib"]
-        if isinstance(cluster.local, RemoteCluster):
-            for name in injection.args["on"]:
-                await run_in_thread(cluster.local.take_memory, token, name, mib)
-        else:
-            await run_in_thread(_hogs(cluster).take, token, mib)
+        args = injection.args
+        await run_in_thread(cluster.processes.take_memory, args["token"], args["on"], args["mib"])
         return {}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        token, mib = injection.args["token"], injection.args["mib"]
-        if isinstance(cluster.local, RemoteCluster):
-            # An agent reports the amount when it frees the memory.
-            taken = [await run_in_thread(cluster.local.free_memory, token, name) for name in injection.args["on"]]
-            return {"bit": all(held >= mib for held in taken), "mib_taken": sum(taken)}
-        taken_here = await run_in_thread(_hogs(cluster).taken, token)
-        return {"bit": taken_here >= mib, "mib_taken": taken_here}
+        args = injection.args
+        taken = await run_in_thread(cluster.processes.free_memory, args["token"], args["on"])
+        return {"bit": all(held >= args["mib"] for held in taken), "mib_taken": sum(taken)}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        if isinstance(cluster.local, RemoteCluster):
-            await run_in_thread(cluster.local.free_memory, undo.args["token"], undo.args["on"])
-        else:
-            await run_in_thread(_hogs(cluster).release, undo.args["token"])
+        on = [undo.args["on"]] if "on" in undo.args else []
+        await run_in_thread(cluster.processes.free_memory, undo.args["token"], on)
 
 
 FAULTS: Final[tuple[Fault, ...]] = (CpuThrottle(), MemoryPressure())
-
-
-def _hogs(cluster: TestCluster) -> MemoryHogs:
-    return MemoryHogs(cluster.local.root / "chaos" / "hogs")
-
-
-def _running(cluster: TestCluster, name: str) -> int:
-    pid: Any = cluster.local.processes.pid(name)
-    if pid is None:
-        raise TargetError(f"{name} is not running now, so it cannot be throttled")
-    return int(pid)

@@ -61,7 +61,7 @@ class ServiceFault(Fault):
         return Injection(self.name, (), args, (undo,), quorum_lost=False, says=f"{says} for {caller or 'all callers'}")
 
     def _caller(self, cluster: TestCluster, asked: str) -> str:
-        if cluster.local.spec.has_images and (asked or self._effect == "dns"):
+        if cluster.driver.spec.has_images and (asked or self._effect == "dns"):
             raise ImpossibleError(f"{self.name} cannot recognise the pods of containerd; use the default runtime")
         if not asked:
             return ""

@@ -57,7 +57,7 @@ class RestoreLive(Fault):
 
     def missing(self, cluster: TestCluster) -> str | None:
         return (
-            "etcd cannot replace its state while it runs: use lose-control-plane" if cluster.local.spec.store else None
+            "etcd cannot replace its state while it runs: use lose-control-plane" if cluster.driver.spec.store else None
         )
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
@@ -69,7 +69,7 @@ class RestoreLive(Fault):
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         plan = await run_in_thread(plan_of, Path(injection.args["snapshot"]))
-        done = await restore_live(plan, cluster.local.spec.endpoints, credentials=cluster.local.credentials())
+        done = await restore_live(plan, cluster.driver.spec.endpoints, credentials=cluster.driver.credentials())
         return {"restored": {"snapshot_revision": done.snapshot_revision, "revision": done.revision}}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -92,7 +92,7 @@ class LoseControlPlane(Fault):
             raise ConfigError(
                 f"{self.name}: take a snapshot first (the action snapshot_save), because healing needs it"
             )
-        members = " and of every etcd member" if cluster.local.spec.store else ""
+        members = " and of every etcd member" if cluster.driver.spec.store else ""
         return Injection(
             self.name, tuple(targets), {"down": list(targets)},
             (Undo(self.name, {"restore": str(cluster.snapshot)}),), quorum_lost=True,
@@ -100,11 +100,11 @@ class LoseControlPlane(Fault):
         )  # fmt: skip
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        store = [member.name for member in cluster.local.spec.store]
+        store = [member.name for member in cluster.driver.spec.store]
 
         def lose() -> None:
             for name in (*injection.victims, *store):
-                cluster.local.kill(name)
+                cluster.processes.kill(name)
             for name in injection.victims:
                 cluster.local.destroy_replica_data(name)
             for name in store:
@@ -131,9 +131,9 @@ async def restore(cluster: TestCluster, snapshot: Path) -> Restored:
 
     def kill_and_restore() -> Restored:
         # Replicas run here only if the loss was interrupted halfway.
-        spec = cluster.local.spec
+        spec = cluster.driver.spec
         for name in (*(replica.name for replica in spec.replicas), *(member.name for member in spec.store)):
-            cluster.local.kill(name)
+            cluster.processes.kill(name)
         return (restore_store if spec.store else restore_replicas)(cluster.local, snapshot)
 
     return await run_in_thread(kill_and_restore)

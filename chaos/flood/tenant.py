@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.undo import FaultError
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.base.security.sharing import OWNER_ONLY_LABEL
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 
 __all__ = [
@@ -37,16 +37,18 @@ _REMOVED_S: Final = 180.0
 _POLL_S: Final = 0.1
 
 
-def http_urls(local: LocalCluster) -> list[str]:
+def http_urls(driver: ClusterDriver) -> list[str]:
     """Return the URL of each replica's Kubernetes API."""
-    return [f"{'https' if local.spec.tls else 'http'}://{replica.metrics}" for replica in local.spec.replicas]
+    return [f"{'https' if driver.spec.tls else 'http'}://{replica.metrics}" for replica in driver.spec.replicas]
 
 
 @asynccontextmanager
-async def administrator(local: LocalCluster) -> AsyncIterator[KubeClient]:
+async def administrator(driver: ClusterDriver) -> AsyncIterator[KubeClient]:
     """Connect to all replicas as the administrator. A failed request raises FaultError."""
     try:
-        async with kube_client(http_urls(local), client_context(local.pki.admin) if local.spec.tls else None) as client:
+        async with kube_client(
+            http_urls(driver), client_context(driver.pki.admin) if driver.spec.tls else None
+        ) as client:
             yield client
     except RequestFailedError as error:
         raise FaultError(str(error)) from error

@@ -19,7 +19,7 @@ from typing import Final
 import psutil
 
 from chaos.cluster.cluster import run_in_thread
-from chaos.cluster.machine_cluster import log_paths
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.machines import PATIENCE_S
 from chaos.owner.site import Site
 from chaos.owner.steps import CLAIMS, LOCAL_NODE, LOCAL_REPLICAS, MACHINES, REPLICAS
@@ -141,7 +141,7 @@ class BreakableLocalCluster(BreakableCluster):
         yield
 
     def log_paths(self) -> list[Path]:
-        return log_paths(self._local)
+        return LocalDriver(self._local).log_paths()
 
     @property
     def _local(self) -> LocalCluster:
@@ -184,7 +184,7 @@ class BreakableMachines(BreakableCluster):
         return self.site.running(*(f"--replica-arg={flag}" for flag in flags))
 
     def log_paths(self) -> list[Path]:
-        return log_paths(self.site.cluster)
+        return self.site.cluster.log_paths()
 
     def machine_of(self, name: str) -> str:
         return name

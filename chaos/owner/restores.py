@@ -21,7 +21,7 @@ from typing import Any, Final
 import aiohttp
 
 from chaos.cluster.cluster import run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster, log_paths
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import FaultError
 from chaos.experiment.generated import DrawnStep
 from chaos.owner.installation import BackupLocation, Installation, OwnerRestore, RestoreRecord
@@ -81,7 +81,7 @@ class RestorePlayer:
         self._cluster, self._machines, self._clock, self._note = cluster, cluster.machines, clock, note
         self._on, self._folder = cluster.names[0], cluster.machines.folder / "owner"
         self._record, self.outcomes = RestoreRecord(), Counter[str]()
-        self._logs, self._numbers = LogWatch(lambda: log_paths(cluster)), count(101)
+        self._logs, self._numbers = LogWatch(cluster.log_paths), count(101)
         self._seen: dict[str, Any] = {"cluster": 0}
         self._points: list[_Point] = []
         self._undo: tuple[str, Installation] | None = None
@@ -242,7 +242,7 @@ class RestorePlayer:
         await run_in_thread(machines.remove_pod_logs, name)
         await run_in_thread(machines.run, OUTSIDE, "find", str(disk), "-xdev", "-mindepth", "1", "-delete")
         await run_in_thread(machines.link_up, name)
-        self._logs = LogWatch(lambda: log_paths(self._cluster))
+        self._logs = LogWatch(self._cluster.log_paths)
         await run_in_thread(machines.type, name, *line.split())
         self._note(f"{name}# qd {line}\n{await run_in_thread(machines.wait_said, name, ' --node')}")
         self._seen["cluster"] += 1

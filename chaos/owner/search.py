@@ -158,4 +158,4 @@ def _note_verdict(trial: JudgedTrial, note: Callable[[str], None]) -> None:
 
 def _save_logs(cluster: MachineCluster, names: Sequence[str], report: Path) -> None:
     for name in names:
-        report.with_name(f"{name}.log").write_text(cluster.processes.log_tail(name, _LOG_LINES, _LOG_BYTES))
+        report.with_name(f"{name}.log").write_text(cluster.log_tail(name, _LOG_LINES, _LOG_BYTES))

@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 
 from chaos.cluster.cluster import run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster, log_paths
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.machines import PATIENCE_S
 from chaos.cluster.undo import FaultError
 from chaos.owner.steps import CLAIMS, MACHINES, REPLICAS, SPARE
@@ -50,7 +50,7 @@ class Site:
         #: The readers of the output of each machine's service.
         self.journals: dict[str, LogReader] = {}
         self._services: dict[str, subprocess.Popen[bytes]] = {}
-        self._logs, self._errors = LogWatch(lambda: log_paths(cluster)), list[tuple[Path, str]]()
+        self._logs, self._errors = LogWatch(cluster.log_paths), list[tuple[Path, str]]()
         self._units = {name: self.machines.add_units(name) / NAME for name in cluster.names}
 
     @cached_property

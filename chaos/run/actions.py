@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.local import require_local
 from chaos.cluster.selectors import TargetError
 from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError
 from chaos.experiment.file import RANDOM_FAULTS, Catalogue, parse_schedule
@@ -85,15 +86,15 @@ async def _snapshot_save(trial: Trial) -> JSON:
     """Save and verify a snapshot, from which a lost control plane can be restored later. The fault finds its path in
     the test cluster."""
     cluster = trial.cluster
-    local = cluster.local
-    folder = trial.recorder.path.parent if trial.recorder is not None else local.root / "snapshots"
-    path = folder / f"{trial.experiment}-{trial.n}{'.db' if local.spec.store else '.qdsnap'}"
+    driver = cluster.driver
+    folder = trial.recorder.path.parent if trial.recorder is not None else driver.root / "snapshots"
+    path = folder / f"{trial.experiment}-{trial.n}{'.db' if driver.spec.store else '.qdsnap'}"
     began = trial.mark("snapshot", path=str(path))
     began_s = trial.now_s()
     revision, size = await _save(cluster, path)
     took_s = trial.now_s() - began_s
     cluster.say(f"snapshot of revision {revision}, {size} bytes, in {took_s:.2f} s")
-    if local.spec.store:
+    if driver.spec.store:
         # The contents are read from the members before these are lost, because only etcd's own tools can read its
         # snapshot file.
         saved_hash = expected = digest(_lasting(await read_everything(cluster.kv, revision)))
@@ -131,12 +132,12 @@ async def _restore(trial: Trial) -> JSON:
         trial.observed["first_write_s"] = trial.now_s() - trial.last_fault_s
         cluster.say(f"serving again after {trial.observed['first_write_s']:.2f} s, at revision {load.board.revision}")
     kept = await cluster.patiently(lambda: read_everything(cluster.kv, restored.revision))
-    served = digest(_lasting(kept) if cluster.local.spec.store else kept)
+    served = digest(_lasting(kept) if cluster.driver.spec.store else kept)
     if not await cluster.pods.caught_up(restored.revision, _CAUGHT_UP_TIMEOUT_S):
         raise DeviationError("the pods could not be listed after the restore")
     trial.observed |= {
         **trial.saved, "keys": restored.keys, "snapshot_revision": restored.snapshot_revision,
-        "restored_hash": served if cluster.local.spec.store else restored.state_hash, "served_digest": served,
+        "restored_hash": served if cluster.driver.spec.store else restored.state_hash, "served_digest": served,
         "restored_revision": restored.revision, "revision_before_loss": newest,
     }  # fmt: skip
     return {"revision": restored.revision}
@@ -144,10 +145,10 @@ async def _restore(trial: Trial) -> JSON:
 
 async def _save(cluster: TestCluster, path: Path) -> tuple[int, int]:
     """Save a snapshot; return its revision and its size in bytes."""
-    local = cluster.local
-    if not local.spec.store:
-        return await save_snapshot(CliSettings(tuple(local.spec.endpoints), local.root), path)
-    await run_in_thread(save_store, local, path)
+    driver = cluster.driver
+    if not driver.spec.store:
+        return await save_snapshot(CliSettings(tuple(driver.spec.endpoints), driver.root), path)
+    await run_in_thread(save_store, require_local(driver), path)
     return await run_in_thread(snapshot_revision, path), path.stat().st_size
 
 

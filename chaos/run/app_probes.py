@@ -7,7 +7,7 @@ from typing import Final
 
 from chaos.cluster.undo import DeviationError, FaultError
 from chaos.judge.urls import described_failures
-from chaos.run.commands import CommandTimeoutError, cluster_environment, run_command
+from chaos.run.commands import CommandTimeoutError, run_command
 from chaos.run.trial import Trial
 from chaos.workload.urls import unanswered_urls
 
@@ -31,7 +31,7 @@ async def urls_answer(trial: Trial, within_s: float = 30.0) -> bool:
     if not urls:
         raise FaultError("urls_answer has no URL to request; name one with --url")
     deadline_s = trial.now_s() + within_s
-    while errors := await unanswered_urls(urls, cluster.local, timeout_s, times=_ANSWERS_IN_A_ROW):
+    while errors := await unanswered_urls(urls, cluster.driver, timeout_s, times=_ANSWERS_IN_A_ROW):
         if trial.at_once or trial.now_s() >= deadline_s:
             said = described_failures((one.url for one in urls), errors)
             raise DeviationError(f"not within {within_s:g} s: every URL answers ({said})")
@@ -73,12 +73,12 @@ async def check_passes(
 
     async def failure() -> str:
         deadline_s = trial.now_s() + within_s
-        while why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
+        while why := await run_check(command, trial.cluster.driver.environment() | added, timeout_s):
             if trial.at_once or trial.now_s() + _CHECK_PAUSE_S > deadline_s:
                 return f"failed: {why}"
             await trial.cluster.clock.sleep(_CHECK_PAUSE_S)
         for _ in range(again):
-            if why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
+            if why := await run_check(command, trial.cluster.driver.environment() | added, timeout_s):
                 return f"passed and then failed, as if the pods had different data: {why}"
         return ""
 

@@ -11,13 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import DeviationError, FaultError
 from controlplane.base.loop.cancellation import keep_cancellation, shielded
-from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.local_cluster.kubeconfig import write_kubeconfig
 
-__all__ = ["OUTPUT_BYTES_MAX", "CommandOutcome", "CommandTimeoutError", "cluster_environment", "run_command"]
+__all__ = ["OUTPUT_BYTES_MAX", "CommandOutcome", "CommandTimeoutError", "run_command"]
 
 #: The end of each output stream that is kept.
 OUTPUT_BYTES_MAX: Final = 1024 * 1024
@@ -60,17 +57,6 @@ class _Output(asyncio.SubprocessProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
-
-
-def cluster_environment(local: LocalCluster) -> dict[str, str]:
-    """Return the variables that point kubectl at the cluster. A cluster that is reached through chaos agents has none,
-    so commands use the user's own kubeconfig."""
-    if isinstance(local, MachineCluster):
-        return {"KUBECONFIG": str(local.machines.folder / local.present()[0] / "kubeconfig")}
-    if local.remote:
-        return {}
-    path = local.root.absolute() / "kubeconfig"
-    return {"KUBECONFIG": str(path if path.exists() else write_kubeconfig(local, None))}
 
 
 async def run_command(words: Sequence[str], timeout_s: float, environment: Mapping[str, str]) -> CommandOutcome:

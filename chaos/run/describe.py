@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import ImpossibleError, Injection
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
@@ -19,7 +20,6 @@ from chaos.run.actions import possible_choices, trial_rand
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import Trial
 from controlplane.base.errors import ConfigError
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.terminal.tables import table
 
 __all__ = ["FaultHere", "describe_experiment", "dry_run", "faults_as_table", "faults_here"]
@@ -100,11 +100,11 @@ def _said(values: Mapping[str, Any]) -> str:
     return f" ({', '.join(f'{key}: {value}' for key, value in values.items())})" if values else ""
 
 
-async def faults_here(local: LocalCluster | None) -> list[FaultHere]:
+async def faults_here(driver: ClusterDriver | None) -> list[FaultHere]:
     """Return all faults. If there is a cluster, check for each whether it can be injected there."""
-    if local is None:
+    if driver is None:
         return [FaultHere(f.name, f.target, None, "", f.doc) for f in REGISTRY.values()]
-    async with TestCluster.open(local, say=lambda _: None, broken=True) as cluster:
+    async with TestCluster.open(driver, say=lambda _: None, broken=True) as cluster:
         missing = [(f, missing_here(cluster, f)) for f in REGISTRY.values()]
     return [FaultHere(f.name, f.target, why is None, why or "", f.doc) for f, why in missing]
 
@@ -115,7 +115,7 @@ def faults_as_table(faults: Sequence[FaultHere]) -> str:
     return table(["FAULT", "AIMED AT", "POSSIBLE HERE", "DESCRIPTION"], rows)
 
 
-async def dry_run(local: LocalCluster, experiment: Experiment, seed: int, target: Target = DEFAULT_TARGET) -> str:
+async def dry_run(driver: ClusterDriver, experiment: Experiment, seed: int, target: Target = DEFAULT_TARGET) -> str:
     """Describe what the first trial would do, with the victims that it would choose in the current state of the
     cluster.
 
@@ -124,7 +124,7 @@ async def dry_run(local: LocalCluster, experiment: Experiment, seed: int, target
     """
     lines = [f"{experiment.name}: {experiment.title}"]
     async with (
-        TestCluster.open(local, say=lambda _: None, target=target) as cluster,
+        TestCluster.open(driver, say=lambda _: None, target=target) as cluster,
         ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
     ):
         cluster.snapshot = Path("the snapshot saved before")

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.machine_cluster import remove_machines
 from chaos.cluster.remote import RemoteCluster
 from chaos.cluster.undo import Entry, UndoList, only_one
@@ -65,10 +67,10 @@ def _say(text: str) -> None:
     sys.stderr.write(f"{text}\n")
 
 
-def _refuse_stopped(local: LocalCluster) -> None:
+def _refuse_stopped(driver: ClusterDriver) -> None:
     """Raise ConfigError if the owner has stopped the cluster, because undoing a fault may start a process."""
-    victims = {name for entry in UndoList(local.root / "chaos").entries for name in entry.injection.victims}
-    if not local.running() and not victims.issuperset(local.names):
+    victims = {name for entry in UndoList(driver.root / "chaos").entries for name in entry.injection.victims}
+    if not driver.running() and not victims.issuperset(driver.names):
         raise ConfigError("the cluster is stopped")
 
 
@@ -78,15 +80,15 @@ async def _undo(given: argparse.Namespace, entry: Entry) -> None:
             stack.enter_context(only_one(given.root))
             remove_machines(given.root)
             return
-        local: LocalCluster
+        driver: ClusterDriver
         if given.agents:
-            local = stack.enter_context(
+            driver = stack.enter_context(
                 closing(RemoteCluster(given.root, given.agents, Reloader(TlsFiles(*given.tls))))
             )
         else:
-            local = LocalCluster.open(given.root)
-            _refuse_stopped(local)
-        async with TestCluster.open(local, say=_say, broken=True) as cluster:
+            driver = LocalDriver(LocalCluster.open(given.root))
+            _refuse_stopped(driver)
+        async with TestCluster.open(driver, say=_say, broken=True) as cluster:
             await undo_entry(cluster, entry)
 
 

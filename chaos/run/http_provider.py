@@ -13,7 +13,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 from chaos.cluster.addresses import resolve_url
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.machine_cluster import require_machines
 from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.providers import HttpCall, is_json
 from chaos.run.trial import Trial
@@ -42,7 +42,7 @@ class _ClusterHosts(AbstractResolver):
         if (host, port) not in resolved:
             url = {80: f"http://{host}/", 443: f"https://{host}/"}.get(port, f"http://{host}:{port}/")
             namespace = cluster.target.workloads[0].namespace
-            resolved[host, port] = await resolve_url(cluster.client, cluster.local, url, namespace)
+            resolved[host, port] = await resolve_url(cluster.client, cluster.driver, url, namespace)
         if (address := resolved[host, port].address) is None:
             return await aiohttp.ThreadedResolver().resolve(host, port, family)
         return [ResolveResult(hostname=host, host=address[0], port=address[1], family=socket.AF_INET, proto=0, flags=0)]
@@ -53,15 +53,15 @@ class _ClusterHosts(AbstractResolver):
     def socket_for(self, info: aiohttp.AddrInfoType) -> socket.socket:
         """Return a socket. On test machines, that for a Service is in a client pod. Raises OSError."""
         family, kind, protocol, _, address = info
-        local = self._trial.cluster.local
         inside = any(url.inside and url.address == address[:2] for url in self._trial.resolved.values())
-        if not (inside and isinstance(local, MachineCluster)):
+        if not inside:
             return socket.socket(family, kind, protocol)
-        *others, last = local.present()
+        machines = require_machines(self._trial.cluster.driver)
+        *others, last = machines.present()
         for name in others:
             with suppress(OSError):  # the pod is missing for a moment, so the next machine sends the request
-                return local.socket_in_pod(name)
-        return local.socket_in_pod(last)
+                return machines.socket_in_pod(name)
+        return machines.socket_in_pod(last)
 
 
 async def send(trial: Trial, call: HttpCall) -> dict[str, JSON]:

@@ -117,13 +117,13 @@ async def connections_ended(trial: Trial, within_s: float = 12.0) -> bool:
 async def one_address_holder(trial: Trial, within_s: float = 15.0) -> bool:
     """Measure the time from the last healing until exactly one machine has the address and keeps it. Return whether
     that happened. The budget ``address_settled_s`` judges the time."""
-    local, holders, since_s = machines_of(trial.cluster), None, trial.now_s()
+    made, holders, since_s = machines_of(trial.cluster), None, trial.now_s()
     deadline_s = since_s + within_s + _SETTLED_S
     trial.observed["address_settled_s"] = None
     while trial.now_s() < deadline_s:
-        if (found := await run_in_thread(local.holders)) != holders:
+        if (found := await run_in_thread(made.holders)) != holders:
             holders, since_s = found, trial.now_s()
-            trial.cluster.say(f"{local.address} is on {' and '.join(found) or 'no machine'}")
+            trial.cluster.say(f"{made.address} is on {' and '.join(found) or 'no machine'}")
         elif len(found) == 1 and trial.now_s() - since_s >= _SETTLED_S:
             trial.observed["address_settled_s"] = round(since_s - trial.last_heal_s, 4)
             return True

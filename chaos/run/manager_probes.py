@@ -37,7 +37,7 @@ async def one_manager_works(trial: Trial, within_s: float = 10.0) -> bool:
 
     async def alone() -> bool:
         appointed = await appointment(cluster.kv)
-        return appointed is not None and await active_managers(cluster.local) == {appointed.replica}
+        return appointed is not None and await active_managers(cluster.driver) == {appointed.replica}
 
     took_s = await trial.until(alone, within_s, "only the appointed manager works")
     if made := [pod.name for pod in cluster.pods.views() if pod.uid not in before]:

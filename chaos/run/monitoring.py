@@ -66,7 +66,7 @@ class Monitor:
     async def prepare(self) -> None:
         """Wait until the rules have been evaluated with samples of all targets. Raises ConfigError."""
         clock = self._cluster.clock
-        spec = self._cluster.local.spec
+        spec = self._cluster.driver.spec
         wanted = len(spec.replicas) + len(spec.nodes) + len(spec.store)
         deadline_s = clock.monotonic() + self._slack * _DISCOVERY_S
         while (found := await self.prometheus.number('sum(up{job=~"kube-apiserver|kubelet|etcd"})') or 0) < wanted:
@@ -182,7 +182,7 @@ class Monitor:
 async def monitored(cluster: TestCluster, recorder: Recorder, options: Monitoring) -> AsyncIterator[Monitor]:
     """Run Prometheus and a monitor. Raises ConfigError."""
     cluster.say("starting Prometheus")
-    async with temporary_prometheus(cluster.local, options.rules, recorder.path.parent, cluster.clock) as prometheus:
+    async with temporary_prometheus(cluster.driver, options.rules, recorder.path.parent, cluster.clock) as prometheus:
         monitor = Monitor(prometheus, cluster, recorder, options.slack)
         await monitor.prepare()
         polling = asyncio.create_task(monitor.run())

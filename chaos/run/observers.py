@@ -204,7 +204,7 @@ class NodeObserver:
         self._asking: dict[str, asyncio.Task[None]] = {}
 
     async def __aenter__(self) -> Self:
-        if any(node.metrics for node in self._cluster.local.spec.nodes):
+        if any(node.metrics for node in self._cluster.driver.spec.nodes):
             self._tasks = [asyncio.create_task(work) for work in (self._nodes.run(), self._look())]
         return self
 
@@ -226,7 +226,7 @@ class NodeObserver:
 
     def _follow(self) -> None:
         """Start polling new nodes and stop polling removed ones."""
-        there = {node.name: node.metrics for node in self._cluster.local.spec.nodes if node.metrics}
+        there = {node.name: node.metrics for node in self._cluster.driver.spec.nodes if node.metrics}
         for name, address in there.items():
             if name not in self._asking:
                 self._known.setdefault(name, RecordedNode(name, self._recorder.now_ns()))

@@ -11,6 +11,7 @@ import aiohttp
 import psutil
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.driver import Capability, ClusterDriver
 from chaos.cluster.undo import JSON, FaultError, Injection
 from chaos.faults.floods import active, until_tally
 from chaos.flood import tenant
@@ -19,7 +20,6 @@ from chaos.judge.budgets import TrialBudgets
 from chaos.judge.overload import LOAD_RECOVERED
 from chaos.run.trial import Trial
 from controlplane.base.limits import MIB
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["delete_noisy_account", "load_recovers", "observing_strain"]
 
@@ -34,17 +34,18 @@ _REVOKED_S: Final = 60.0
 @asynccontextmanager
 async def observing_strain(trial: Trial, budgets: TrialBudgets) -> AsyncIterator[None]:
     """Add ``memory_mib`` and ``sessions_lost`` of this block to the trial's observations, if they have budgets."""
-    local = trial.cluster.local
-    if local.remote or (budgets.memory_mib is None and budgets.sessions_lost is None):
+    driver = trial.cluster.driver
+    has_budget = budgets.memory_mib is not None or budgets.sessions_lost is not None
+    if not (has_budget and driver.can(Capability.MEASURE_PROCESSES)):
         yield
         return
-    ends_before, idle = await _session_ends(local), _memory_mib(local)
+    ends_before, idle = await _session_ends(driver), _memory_mib(driver)
     peaks = dict(idle)
 
     async def sample() -> None:
         while True:
             await trial.cluster.clock.sleep(_SAMPLE_S)
-            for name, size_mib in _memory_mib(local).items():
+            for name, size_mib in _memory_mib(driver).items():
                 peaks[name] = max(peaks.get(name, 0), size_mib)
 
     sampling = asyncio.create_task(sample())
@@ -55,26 +56,26 @@ async def observing_strain(trial: Trial, budgets: TrialBudgets) -> AsyncIterator
         await asyncio.wait([sampling])
     if not sampling.cancelled():
         sampling.result()
-    ends = await _session_ends(local)
+    ends = await _session_ends(driver)
     trial.observed["memory_mib"] = {name: [size_mib, peaks[name]] for name, size_mib in idle.items()}
     trial.observed["sessions_lost"] = {name: ends[name] - ends_before[name] for name in ends if name in ends_before}
 
 
-def _memory_mib(local: LocalCluster) -> dict[str, int]:
+def _memory_mib(driver: ClusterDriver) -> dict[str, int]:
     """Return the resident memory of each running replica."""
     found = {}
-    for replica in local.spec.replicas:
-        if (pid := local.processes.pid(replica.name)) is not None:
+    for replica in driver.spec.replicas:
+        if (pid := driver.process_control().pid(replica.name)) is not None:
             with suppress(psutil.NoSuchProcess):
                 found[replica.name] = psutil.Process(pid).memory_info().rss // MIB
     return found
 
 
-async def _session_ends(local: LocalCluster) -> dict[str, int]:
+async def _session_ends(driver: ClusterDriver) -> dict[str, int]:
     """Return how many sessions each agent has lost since its start. An agent that does not answer is left out."""
     found = {}
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_SCRAPE_S), raise_for_status=True) as session:
-        for node in local.spec.nodes:
+        for node in driver.spec.nodes:
             with suppress(aiohttp.ClientError, TimeoutError):
                 async with session.get(f"http://{node.metrics}/metrics") as answer:
                     samples = [line for line in (await answer.text()).splitlines() if line.startswith(_SESSION_ENDS)]
@@ -125,12 +126,12 @@ async def delete_noisy_account(trial: Trial) -> JSON:
     floods = [flood for flood in active(cluster, "flood") if not flood.args["behaviour"].startswith("etcd-")]
     if not floods:
         raise FaultError("no service account floods the cluster: put the action flood before this one")
-    async with tenant.administrator(cluster.local) as client:
+    async with tenant.administrator(cluster.driver) as client:
         await client.request("DELETE", tenant.account_path(tenant.TENANT, tenant.NOISY))
     took_s = trial.now_s() - began_s
     cluster.say(f"the administrator has deleted the noisy account in {took_s:.2f} s")
     trial.observed["account_deleted_s"] = round(took_s, 4)
-    if cluster.local.spec.tls:  # without TLS, requests have no tokens
+    if cluster.driver.spec.tls:  # without TLS, requests have no tokens
         what = "requests of the deleted account are denied"
         await until_tally(cluster, floods[0].args["generator"], lambda tally: tally.denied > 0, _REVOKED_S, what)
     return True

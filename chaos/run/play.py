@@ -378,8 +378,8 @@ class _Play:
         if all(played.tolerated for played in self._log.after):
             await self._hypothesis(self._log.after, "after")
         await alerts_end(trial)
-        if "term_after" in trial.observed and not trial.cluster.local.spec.store:
+        if "term_after" in trial.observed and not trial.cluster.driver.spec.store:
             trial.observed["elections_after"] = trial.lookout.leader()[1] - int(trial.observed["term_after"])
-        if not trial.cluster.local.spec.store:
+        if not trial.cluster.driver.spec.store:
             trial.observed["states"] = await states_of(trial)
         trial.mark("observed", **trial.observed, **trial.pod_changes())

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import Capability
+from chaos.cluster.machine_cluster import require_machines
 from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.file import CHECK_PASSES
 from chaos.experiment.tolerance import within
@@ -108,8 +109,9 @@ async def service_address(client: ApiClient) -> tuple[str, int]:
 
 async def workload_address(cluster: TestCluster) -> tuple[str, int]:
     """Return an address at which this process reaches the workload's Service. Raises ApiError."""
-    if isinstance(local := cluster.local, MachineCluster):
-        return local.machines.hosts.address(local.present()[0]), NODE_PORT
+    if cluster.driver.can(Capability.POD_NETWORKS):
+        made = require_machines(cluster.driver)
+        return made.machines.hosts.address(made.present()[0]), NODE_PORT
     return await service_address(cluster.client)
 
 
@@ -135,7 +137,7 @@ async def _all_replicas_serve(trial: Trial) -> bool:
 
 
 async def _nodes_ready(trial: Trial) -> bool:
-    names = [node.name for node in trial.cluster.local.spec.nodes]
+    names = [node.name for node in trial.cluster.driver.spec.nodes]
     return all(await asyncio.gather(*(node_ready(trial.cluster.client, name) for name in names)))
 
 
@@ -149,8 +151,8 @@ async def _all_pods_ready(trial: Trial) -> bool:
 
 async def _service_answers(trial: Trial) -> bool:
     if not (target := trial.cluster.target).is_default:
-        failed = await unanswered_urls(target.urls, trial.cluster.local)
-        return not await unanswered_urls([url for url in target.urls if url.url in failed], trial.cluster.local)
+        failed = await unanswered_urls(target.urls, trial.cluster.driver)
+        return not await unanswered_urls([url for url in target.urls if url.url in failed], trial.cluster.driver)
     address = await workload_address(trial.cluster)
     for _ in range(2):  # one retry, as clients of a service do
         if await fetch(*address, timeout_s=2.0) is None:
@@ -302,7 +304,7 @@ async def _new_store_leader(trial: Trial, within_s: float = 10.0) -> bool:
 async def store_leader(trial: Trial) -> tuple[str | None, int]:
     """Return the etcd member that reports itself as the leader in the newest reported term, and that term."""
     newest: tuple[str | None, int] = (None, 0)
-    for member in trial.cluster.local.spec.store:
+    for member in trial.cluster.driver.spec.store:
         try:
             found = await trial.cluster.kv.status(member.client)
         except StatusError:
@@ -387,10 +389,10 @@ async def _kubelet_pod_moved(trial: Trial, within_s: float = 120.0) -> bool:
 
 
 async def _replicas_whole(trial: Trial, within_s: float = 30.0) -> bool:
-    local = trial.cluster.local
+    driver = trial.cluster.driver
     active = {victim for each in trial.active for victim in each.entry.injection.victims}
-    alive = [name for name in local.names if name not in active]
-    if not await trial.cluster.replicas.until_caught_up(within_s, lambda: local.check_alive(alive)):
+    alive = [name for name in driver.names if name not in active]
+    if not await trial.cluster.replicas.until_caught_up(within_s, lambda: driver.check_alive(alive)):
         raise DeviationError(f"not all control-plane replicas serve and have caught up within {within_s:g} s")
     return True
 

@@ -14,12 +14,12 @@ import aiohttp
 import yaml
 
 from chaos.cluster.commands import run_qd
+from chaos.cluster.driver import ClusterDriver
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.processes.tether import tethered
 from controlplane.local.ports import free_port
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.prometheus import find_program
 
 __all__ = ["PrometheusError", "TemporaryPrometheus", "hurried", "temporary_prometheus"]
@@ -130,13 +130,13 @@ class TemporaryPrometheus:
 
 @asynccontextmanager
 async def temporary_prometheus(
-    local: LocalCluster, rules: Sequence[Path], inside: Path, clock: Clock
+    driver: ClusterDriver, rules: Sequence[Path], inside: Path, clock: Clock
 ) -> AsyncIterator[TemporaryPrometheus]:
     """Run Prometheus with these files of rules, or else with Quarterdeck's. Its files are in a temporary folder
     ``inside``. Raises ConfigError."""
     with tempfile.TemporaryDirectory(prefix="prometheus-", dir=inside.absolute()) as name:
         folder = Path(name)
-        if why := await run_qd(local, "prometheus", "--write", name):
+        if why := await run_qd(driver, "prometheus", "--write", name):
             raise ConfigError(why)
         _hurry(folder / "prometheus.yml", rules)
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as session:

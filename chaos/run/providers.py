@@ -14,7 +14,7 @@ from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.file import Activity
 from chaos.experiment.providers import HttpCall, ProcessCall, PythonCall
 from chaos.experiment.tolerance import within
-from chaos.run.commands import OUTPUT_BYTES_MAX, CommandOutcome, cluster_environment, run_command
+from chaos.run.commands import OUTPUT_BYTES_MAX, CommandOutcome, run_command
 from chaos.run.http_provider import send
 from chaos.run.probes import COUNT_PODS, PROBES, require_api
 from chaos.run.trial import Trial
@@ -88,7 +88,7 @@ def described(answer: Any) -> str:
 
 
 async def _run(trial: Trial, call: ProcessCall) -> dict[str, JSON]:
-    result = await run_command(call.words, call.timeout_s, cluster_environment(trial.cluster.local))
+    result = await run_command(call.words, call.timeout_s, trial.cluster.driver.environment())
     return {"status": result.status, "stdout": result.stdout, "stderr": result.stderr}
 
 
@@ -99,7 +99,7 @@ async def _call_function(trial: Trial, call: PythonCall) -> JSON:
         request.write_text(json.dumps(fields, default=str))
         # -P keeps the modules beside the child out of the search path, and -B writes no cache beside the user's files.
         words = (sys.executable, "-PB", str(_CHILD), str(request), str(result))
-        ended = await run_command(words, call.timeout_s, cluster_environment(trial.cluster.local))
+        ended = await run_command(words, call.timeout_s, trial.cluster.driver.environment())
         if ended.status or not result.exists():
             last = ended.stderr.strip().rpartition("\n")[2][:_KEPT_CHARACTERS]
             raise DeviationError(

@@ -24,8 +24,8 @@ from typing import Any, Final
 import psutil
 
 from chaos.cluster.choice import NO_CHOICE, TargetChoice
-from chaos.cluster.cluster import NAMESPACE, OWN_KEYS, WORKLOAD, TestCluster, await_to_end, run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster, log_paths
+from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster, await_to_end, run_in_thread
+from chaos.cluster.driver import OWN_KEYS, Capability, ClusterDriver
 from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
 from chaos.cluster.undo import FaultError, UndoList, only_one
 from chaos.cluster.workloads import read_workload
@@ -59,7 +59,6 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import NotFoundError
 from controlplane.client.etcd_client import Acknowledged, prefix_end
 from controlplane.qd.local_cluster import hints
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["Conductor", "RunResult", "check_runnable", "heal_cluster", "put_back", "run", "undo_left"]
 
@@ -96,43 +95,43 @@ class RunResult:
         return self.report.verdict
 
 
-def check_runnable(local: LocalCluster, experiments: Sequence[Experiment]) -> None:
+def check_runnable(driver: ClusterDriver, experiments: Sequence[Experiment]) -> None:
     """Check whether the experiments can run on this cluster, before anything is changed.
 
     Raises:
         ConfigError: a fault is still to be undone, or the cluster does not meet an experiment's requirements; the
             message says what to do.
     """
-    left = UndoList(local.root / "chaos").entries
+    left = UndoList(driver.root / "chaos").entries
     if left:
         raise ConfigError(
             f"an earlier run was stopped and has left faults ({'; '.join(entry.injection.says for entry in left)}). "
             "Undo them first: qd chaos heal"
         )
-    local.refuse_if_moved("an experiment")
-    spec = local.spec
+    driver.check_usable()
+    spec = driver.spec
     for experiment in experiments:
         wants = experiment.settings
-        if wants.machines and not isinstance(local, MachineCluster):
+        if wants.machines and not driver.can(Capability.MACHINE_FAULTS):
             raise ConfigError(f"{experiment.name} creates its own machines; start it with `qd chaos run`")
         if wants.store and wants.store != spec.store_kind:
-            advice = _second_cluster(local, store=wants.store)
+            advice = _second_cluster(driver, store=wants.store)
             raise ConfigError(f"{experiment.name} needs a cluster with the store {wants.store}. {advice}")
         if len(spec.replicas) < wants.replicas_min or len(spec.nodes) < wants.nodes_min:
             replicas, nodes = max(wants.replicas_min, len(spec.replicas)), max(wants.nodes_min, len(spec.nodes))
             raise ConfigError(
                 f"{experiment.name} needs {wants.replicas_min} control-plane replicas and {wants.nodes_min} nodes, not "
-                f"{len(spec.replicas)} and {len(spec.nodes)}. {_second_cluster(local, replicas=replicas, nodes=nodes)}"
+                f"{len(spec.replicas)} and {len(spec.nodes)}. {_second_cluster(driver, replicas=replicas, nodes=nodes)}"
             )
 
 
-def _second_cluster(local: LocalCluster, **shape: object) -> str:
-    start = hints.start(**shape, port_base=local.spec.port_base + 500)
-    return f"To keep this cluster, start a second one: export QD_FOLDER={shlex.quote(f'{local.root}-2')}; {start}"
+def _second_cluster(driver: ClusterDriver, **shape: object) -> str:
+    start = hints.start(**shape, port_base=driver.spec.port_base + 500)
+    return f"To keep this cluster, start a second one: export QD_FOLDER={shlex.quote(f'{driver.root}-2')}; {start}"
 
 
 async def run(
-    local: LocalCluster,
+    driver: ClusterDriver,
     experiments: Sequence[Experiment],
     *,
     name: str,
@@ -155,17 +154,17 @@ async def run(
         ConfigError: :func:`check_runnable` refuses, the workload does not exist, or another run is active.
         QuarterdeckError: the cluster was not in its steady state at the start.
     """
-    check_runnable(local, experiments)
+    check_runnable(driver, experiments)
     experiments = [retargeted(each, target) for each in experiments]
-    with only_one(local.root / "chaos"):
-        runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
+    with only_one(driver.root / "chaos"):
+        runner = _Runner(driver, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
         runner.conductor = conductor
         runner.monitoring = monitoring
-        with watchdog(local, runner.by, _GRACE_S):
+        with watchdog(driver, runner.by, _GRACE_S):
             return await runner.run()
 
 
-async def heal_cluster(local: LocalCluster, say: Callable[[str], None], choice: TargetChoice = NO_CHOICE) -> int:
+async def heal_cluster(driver: ClusterDriver, say: Callable[[str], None], choice: TargetChoice = NO_CHOICE) -> int:
     """Undo the faults that a killed run has left, start processes that do not run, and wait for the steady state.
     Return how many faults were undone. Without ``choice``, the steady state is that of the default target and of the
     workloads that the faults name, as far as they exist.
@@ -174,16 +173,16 @@ async def heal_cluster(local: LocalCluster, say: Callable[[str], None], choice: 
         ConfigError: a run is active, or the undo list cannot be read.
         FaultError: a fault could not be undone; it stays on the list.
     """
-    with only_one(local.root / "chaos"):
-        async with TestCluster.open(local, say=say, broken=True) as cluster:
+    with only_one(driver.root / "chaos"):
+        async with TestCluster.open(driver, say=say, broken=True) as cluster:
             entries = cluster.undo.entries
             await put_back(cluster)
             if choice == NO_CHOICE:
                 named = {workload_in(entry.injection.args) for entry in entries} | set(DEFAULT_TARGET.workloads)
                 target = Target(tuple([name for name in sorted(named) if await _exists(cluster, name)]))
             else:
-                target = await cluster.patiently(lambda: choice.find(cluster.client, local))
-        async with TestCluster.open(local, say=say, target=target) as cluster:
+                target = await cluster.patiently(lambda: choice.find(cluster.client, driver))
+        async with TestCluster.open(driver, say=say, target=target) as cluster:
             await SteadyState(cluster, await cluster.patiently(cluster.count_wanted)).wait()
         return len(entries)
 
@@ -241,10 +240,10 @@ async def _undo_each(cluster: TestCluster) -> list[QuarterdeckError]:
 
 
 async def _start_dead(cluster: TestCluster, *, but: Collection[str] = ()) -> None:
-    running = cluster.local.running()
-    for dead in (name for name in cluster.local.names if name not in running and name not in but):
+    running = cluster.driver.running()
+    for dead in (name for name in cluster.driver.names if name not in running and name not in but):
         cluster.say(f"starting {dead}, which is not running")
-        await run_in_thread(cluster.local.start, dead)
+        await run_in_thread(cluster.driver.start, dead)
 
 
 class _Runner:
@@ -254,7 +253,7 @@ class _Runner:
 
     def __init__(
         self,
-        local: LocalCluster,
+        driver: ClusterDriver,
         experiments: Sequence[Experiment],
         name: str,
         seed: int,
@@ -266,7 +265,7 @@ class _Runner:
         target: Target,
     ) -> None:
         self._target = target
-        self._local = local
+        self._driver = driver
         self._experiments = experiments
         self._name, self._seed, self._repeat = name, seed, repeat
         self._rates = rates
@@ -275,17 +274,17 @@ class _Runner:
         self._clock = clock or SystemClock()
         started = datetime.now(UTC)
         self._started_at = started.isoformat(timespec="milliseconds")
-        self._folder = local.root / "chaos" / f"{started.strftime('%Y%m%dT%H%M%S.%fZ')}-{name}"
+        self._folder = driver.root / "chaos" / f"{started.strftime('%Y%m%dT%H%M%S.%fZ')}-{name}"
         #: Marks the faults of this run in the undo list.
         self.by = self._folder.name
         self._trials: list[tuple[Experiment, TrialLog]] = []
         self._current: tuple[str, int] = ("run", 1)
-        self._logs = LogWatch(lambda: log_paths(local))
+        self._logs = LogWatch(driver.log_paths)
 
     async def run(self) -> RunResult:
         self._folder.mkdir(parents=True, mode=0o700)
         await asyncio.to_thread(self._describe)
-        async with TestCluster.open(self._local, say=self._say, clock=self._clock, target=self._target) as cluster:
+        async with TestCluster.open(self._driver, say=self._say, clock=self._clock, target=self._target) as cluster:
             for why in filter(None, dict.fromkeys(missing_setup(cluster, each) for each in self._experiments)):
                 self._say(f"impossible: {why}")  # the run goes on, because programs expect its report
             address = await self._workload(cluster)
@@ -314,7 +313,7 @@ class _Runner:
             ) from error
 
     async def _under_load(self, cluster: TestCluster, steady_state: SteadyState, address: tuple[str, int]) -> str:
-        spec, rand = self._local.spec, SystemRand()
+        spec, rand = self._driver.spec, SystemRand()
         run = rand.token(4).hex()
         # Faults of etcd are judged through the replicas, which there serve only keys of the cluster.
         tests_etcd = all(one.settings.store == "etcd" for one in self._experiments)
@@ -323,7 +322,6 @@ class _Runner:
         header = Header(run, prefix, self._started_at, endpoints, spec.store_kind, shared_prefix=shared_prefix(prefix))
         web = TargetUrl(f"http://{WORKLOAD}/", address, f"{NAMESPACE}/{WORKLOAD}")
         urls = (web,) if self._target.is_default else self._target.urls
-        is_fleet = isinstance(self._local, MachineCluster) and self._local.is_fleet
         cut_short = not_healed = ""
         with Recorder(self._folder / "history.jsonl", header, self._clock) as recorder:
             try:
@@ -339,7 +337,7 @@ class _Runner:
                             cluster.replicas,
                             self._clock,
                             lambda leader, term, roles: self._seen(recorder, leader, term, roles),
-                            is_precise=not (self.conductor or is_fleet),
+                            is_precise=not (self.conductor or self._driver.is_fleet),
                         )
                     )
                     await stack.enter_async_context(NodeObserver(cluster, recorder))
@@ -348,9 +346,9 @@ class _Runner:
                         Load(
                             endpoints, address, prefix=header.prefix, recorder=recorder, rates=self._rates,
                             clock=self._clock, rand=rand, foreign=bool(spec.store),
-                            credentials=self._local.credentials(),
+                            credentials=self._driver.credentials(),
                             parts={part for e in self._experiments for part in e.settings.workload},
-                            api=cluster.client, cluster=self._local, urls=urls, target=self._target,
+                            api=cluster.client, cluster=self._driver, urls=urls, target=self._target,
                         )
                     )  # fmt: skip
                     if self._display is not None:
@@ -375,7 +373,7 @@ class _Runner:
         have ended. Return a description of what is still wrong, or an empty string. The recorded history is judged in
         any case."""
         left = ", ".join(entry.injection.says for entry in cluster.undo.entries)
-        if isinstance(self._local, MachineCluster) or self.conductor:  # the faults and the keys go with the cluster
+        if self._driver.is_temporary or self.conductor:  # the faults and the keys go with the cluster
             return left and f"not undone: {left}"
         if left:
             self._say(f"undoing: {left}")
@@ -400,7 +398,7 @@ class _Runner:
         latest = self._trials[-1][0] if self._trials else None
         if errors := await asyncio.to_thread(self._logs.errors, latest.settings.provokes if latest else ()):
             when = f"during {latest.name}" if latest else "before the first trial"
-            found = [f"{os.path.relpath(path, self._local.root)}, {when}: {summary(error)}" for path, error in errors]
+            found = [f"{os.path.relpath(path, self._driver.root)}, {when}: {summary(error)}" for path, error in errors]
             recorder.mark("run", 1, "logged-errors", errors=found[:_ERRORS_MAX])
 
     async def _play(
@@ -430,7 +428,7 @@ class _Runner:
             return await self.conductor(cluster, steady_state, recorder, play)
         for n in range(1, self._repeat + 1):
             for experiment in self._experiments:
-                if self._trials and self._target.is_default and isinstance(self._local, MachineCluster):
+                if self._trials and self._target.is_default and self._driver.can(Capability.MACHINE_FAULTS):
                     await steady_state.prepare()
                 if not self._target.is_default:  # an autoscaler may have changed the numbers
                     try:
@@ -465,13 +463,7 @@ class _Runner:
                 "linux": platform.release(),
             },
             "machine": {"processors": os.cpu_count(), "memory_bytes": psutil.virtual_memory().total},
-            "cluster": {
-                "replicas": len(self._local.spec.replicas),
-                "nodes": len(self._local.spec.nodes),
-                "store": self._local.spec.store_kind,
-                "tls": self._local.spec.tls,
-                **({"release": self._local.installed or "this"} if isinstance(self._local, MachineCluster) else {}),
-            },
+            "cluster": self._driver.describe(),
             "target": str(self._target),
             "experiments": [{"name": e.name, **e.raw} for e in self._experiments],
         }
@@ -480,8 +472,8 @@ class _Runner:
     def _finish(self) -> Report:
         logs = self._folder / "logs"
         logs.mkdir(mode=0o700)
-        for name in self._local.names:
-            text = self._local.processes.log_tail(name, _LOG_LINES, _LOG_BYTES)
+        for name in self._driver.names:
+            text = self._driver.log_tail(name, _LOG_LINES, _LOG_BYTES)
             write_private_text(logs / f"{name}.log", text + "\n")
         history = load(self._folder / "history.jsonl")
         report = judge_history(history)

@@ -17,6 +17,7 @@ from typing import Final
 import click
 import psutil
 
+from chaos.cluster.local import LocalDriver
 from chaos.experiment.file import Experiment
 from chaos.judge.findings import Verdict, worst
 from chaos.judge.verdict import Report
@@ -64,7 +65,7 @@ async def soak(
             )
             schedule = replace(experiment.schedule, duration_s=duration_s)
             found = await run(
-                cluster, [replace(experiment, schedule=schedule)], name="soak", seed=seed, rates=rates,
+                LocalDriver(cluster), [replace(experiment, schedule=schedule)], name="soak", seed=seed, rates=rates,
                 say=timed_printer(err), display=Display(err),
             )  # fmt: skip
             now = memory(cluster, clock.wall_ms() / 1000)

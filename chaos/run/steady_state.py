@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any, Final, Self
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.observe import POLL_S, processes_of_pods
+from chaos.cluster.driver import Capability
+from chaos.cluster.machine_cluster import MachineCluster, require_machines
+from chaos.cluster.observe import POLL_S
 from chaos.experiment.file import Activity
 from chaos.judge.urls import described_failures
 from chaos.run.probes import node_ready
@@ -67,26 +68,27 @@ class SteadyState:
             NotSteadyError: the state was not reached in time.
             ProcessError: a process has ended; the message has the end of its log.
         """
-        local, cluster = self.cluster.local, self.cluster
-        if not await cluster.replicas.until_caught_up(_REPLICAS_TIMEOUT_S, lambda: local.check_alive(local.names)):
+        driver, cluster = self.cluster.driver, self.cluster
+        if not await cluster.replicas.until_caught_up(_REPLICAS_TIMEOUT_S, lambda: driver.check_alive(driver.names)):
             answers = await cluster.replicas.statuses()
             serving = ", ".join(name for name, answer in answers.items() if answer.ready) or "none"
             raise ClusterNotSteadyError(
                 f"after {_REPLICAS_TIMEOUT_S:g} s, only these control-plane replicas serve: {serving}; see: qd status"
             )
-        await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
+        await asyncio.gather(*(self._until_node_ready(node.name) for node in driver.spec.nodes))
         await self._until_pods_settled()
         await self._until_urls_answer()
-        if isinstance(local, MachineCluster):
+        if driver.can(Capability.MACHINE_FAULTS):
+            machines = require_machines(driver)
             if cluster.target.is_default:
-                await self._until_paths_answer(local)
-            local.away.clear()
+                await self._until_paths_answer(machines)
+            machines.away.clear()
 
     async def prepare(self) -> None:
         """Wait for the steady state before a fault. On test machines, also spread the default target evenly. That
         deletes pods, so it is no part of the recovery from a fault. Raises like :meth:`wait`."""
         await self.wait()
-        if not (isinstance(self.cluster.local, MachineCluster) and self.cluster.target.is_default):
+        if not (self.cluster.driver.can(Capability.MACHINE_FAULTS) and self.cluster.target.is_default):
             return
         for _ in range(_MOVES_MAX):
             if not await self.cluster.patiently(lambda: move_crowded_pod(self.cluster)):
@@ -94,14 +96,14 @@ class SteadyState:
             await self.wait()
         raise NotSteadyError(f"the pods are not spread evenly, although {_MOVES_MAX} of them were replaced")
 
-    async def _until_paths_answer(self, local: MachineCluster) -> None:
+    async def _until_paths_answer(self, machines: MachineCluster) -> None:
         cluster = self.cluster
         deadline_s = cluster.clock.monotonic() + _PATHS_TIMEOUT_S
         while True:
-            paths = await find_paths(local)
+            paths = await find_paths(machines)
             # A machine that has returned may reach some pods before it reaches all of them.
             asked = [path for path in paths for _ in range(2 * self.wanted)]
-            results = await asyncio.gather(*(request(local, path, _ANSWER_S) for path in asked))
+            results = await asyncio.gather(*(request(machines, path, _ANSWER_S) for path in asked))
             failures = {path.name: why for path, why in zip(asked, results, strict=True) if why}
             if paths and not failures:
                 return
@@ -113,7 +115,7 @@ class SteadyState:
     async def _until_urls_answer(self) -> None:
         cluster = self.cluster
         deadline_s = cluster.clock.monotonic() + _URLS_TIMEOUT_S
-        while failures := await unanswered_urls(cluster.target.urls, cluster.local, _ANSWER_S, times=_URL_ANSWERS):
+        while failures := await unanswered_urls(cluster.target.urls, cluster.driver, _ANSWER_S, times=_URL_ANSWERS):
             if cluster.clock.monotonic() > deadline_s:
                 said = described_failures((one.url for one in cluster.target.urls), failures)
                 raise NotSteadyError(f"after {_URLS_TIMEOUT_S:g} s, the pods are Ready, but a URL fails: {said}")
@@ -157,7 +159,7 @@ class SteadyState:
                 f"{name or 'the workload'} wants {wanted[name]} pods, and {serving[name]} of {existing[name]} are Ready"
                 for name in wrong
             )
-        running = processes_of_pods(self.cluster.local)
+        running = self.cluster.driver.pod_processes()
         return "; ".join(f"{pod.name} has no running process" for pod in ready if pod.uid not in running)
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.observe import ObservedPod, compare, containers_of_pods, processes_of_pods
+from chaos.cluster.observe import ObservedPod, compare
 from chaos.cluster.selectors import OF_NODES, TargetError, resolve
 from chaos.cluster.target import TargetUrl
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, Entry, FaultError, ImpossibleError, Injection
@@ -315,8 +315,8 @@ class PodCensus:
     def __init__(self, cluster: TestCluster) -> None:
         self._cluster = cluster
         self._pods: list[ObservedPod] = list(cluster.pods.views())
-        self._processes: dict[str, Sequence[int]] = dict(processes_of_pods(cluster.local))
-        self._containers: dict[str, Mapping[str, int]] = dict(containers_of_pods(cluster.local))
+        self._processes: dict[str, Sequence[int]] = dict(cluster.driver.pod_processes())
+        self._containers: dict[str, Mapping[str, int]] = dict(cluster.driver.pod_containers())
         #: (pod name, container) -> how often the container was killed.
         self._killed: Counter[tuple[str, str]] = Counter()
         #: Changes of pods that have left as planned, counted when they left.
@@ -333,8 +333,8 @@ class PodCensus:
         for pod in self._cluster.pods.views():
             if pod.name in names and pod.uid not in known:
                 self._pods.append(pod)
-                self._processes[pod.uid] = processes_of_pods(self._cluster.local).get(pod.uid, ())
-                self._containers[pod.uid] = containers_of_pods(self._cluster.local).get(pod.uid, {})
+                self._processes[pod.uid] = self._cluster.driver.pod_processes().get(pod.uid, ())
+                self._containers[pod.uid] = self._cluster.driver.pod_containers().get(pod.uid, {})
 
     def killed(self, victims: Sequence[str]) -> None:
         """Count one more kill for each victim that is a container."""
@@ -357,7 +357,7 @@ class PodCensus:
     def _compared(self, pods: Sequence[ObservedPod], excused: Collection[str]) -> dict[str, int]:
         gone = {pod.uid for pod in pods if "*" in excused or pod.node in excused or f"pod/{pod.name}" in excused}
         found = compare(pods, self._cluster.pods.views(), excused=gone, killed=self._killed)
-        now = processes_of_pods(self._cluster.local)
+        now = self._cluster.driver.pod_processes()
         mine = [pod for pod in pods if pod.uid not in gone]
         ended = sum(1 for pod in mine if not self._spared(pod) <= set(now.get(pod.uid, ())))
         return {

@@ -13,11 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.remote import RemoteCluster
+from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.undo import UndoList
 from controlplane.base.files.private_files import open_private
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["expiry_command", "watchdog"]
 
@@ -25,24 +23,20 @@ __all__ = ["expiry_command", "watchdog"]
 _SCRIPT: Final = 'exec 3<&0; { read -r line <&3 || exec "$@" 3<&-; } &'
 
 
-def expiry_command(local: LocalCluster, by: str, grace_s: float = 0.0) -> list[str]:
+def expiry_command(driver: ClusterDriver, by: str, grace_s: float = 0.0) -> list[str]:
     """Return the command that undoes the faults of the run ``by`` after ``grace_s``, and all faults whose duration
     is over."""
-    words = [sys.executable, "-P", "-m", "chaos.run.expiry", str(local.root.absolute())]
-    words += [f"--by={by}", f"--grace={grace_s}"]
-    if isinstance(local, RemoteCluster) and (tls := local.credentials()) is not None:
-        files = (tls.files.ca, tls.files.cert, tls.files.key)
-        words += ["--agents", *local.agents, "--tls", *(str(path.absolute()) for path in files)]
-    return [*words, "--machines"] if isinstance(local, MachineCluster) else words
+    words = [sys.executable, "-P", "-m", "chaos.run.expiry", str(driver.root.absolute())]
+    return [*words, f"--by={by}", f"--grace={grace_s}", *driver.expiry_options()]
 
 
 @contextmanager
-def watchdog(local: LocalCluster, by: str, grace_s: float = 0.0) -> Iterator[None]:
+def watchdog(driver: ClusterDriver, by: str, grace_s: float = 0.0) -> Iterator[None]:
     """Run :func:`expiry_command` if this process dies in the block, or if the block leaves such faults."""
-    folder, (theirs, ours) = local.root / "chaos", os.pipe()
+    folder, (theirs, ours) = driver.root / "chaos", os.pipe()
     with open(ours, "wb", buffering=0) as line:
         with open(theirs, "rb") as waited, open(folder / "watchdog.log", "ab", opener=open_private) as log:
-            command = ["/bin/sh", "-c", _SCRIPT, "qd-chaos-watchdog", *expiry_command(local, by, grace_s)]
+            command = ["/bin/sh", "-c", _SCRIPT, "qd-chaos-watchdog", *expiry_command(driver, by, grace_s)]
             subprocess.run(command, stdin=waited, stdout=log, stderr=log, start_new_session=True, check=True)
         try:
             yield

@@ -24,6 +24,8 @@ from typing import Any, Final
 
 import aiohttp
 
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.local import require_local
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import FaultError
 from chaos.flood import dns, tenant
@@ -32,7 +34,6 @@ from chaos.history import Op, Recorder
 from chaos.workload.pace import Pace
 from controlplane.base.clock import Clock
 from controlplane.base.loop.cancellation import TaskGroup
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 
 __all__ = ["BYSTANDER_PARTS", "Bystanders", "QuickStreak"]
@@ -100,7 +101,7 @@ class Bystanders:
     def __init__(
         self,
         parts: Collection[str],
-        local: LocalCluster,
+        driver: ClusterDriver,
         recorder: Recorder,
         clock: Clock,
         timeout_s: float,
@@ -111,7 +112,7 @@ class Bystanders:
         service = next((url.service for url in target.urls if url.service), "default/kubernetes")
         self._service = "{1}.{0}.svc".format(*("default/web" if target.is_default else service).split("/"))
         self._parts = parts
-        self._local = local
+        self._driver = driver
         self._recorder = recorder
         self._clock = clock
         self._timeout_s = timeout_s
@@ -126,17 +127,19 @@ class Bystanders:
         requests: dict[str, _Request] = {}
         beside = []
         if "api" in self._parts:
-            admin = await self._session(client_context(self._local.pki.admin) if self._local.spec.tls else None, "")
+            admin = await self._session(client_context(self._driver.pki.admin) if self._driver.spec.tls else None, "")
             read = partial(self._send, admin, "GET", self._workload, None)
             requests |= {"renewal": await self._renewer(), "admin": read}
-            for url in tenant.http_urls(self._local):
+            for url in tenant.http_urls(self._driver):
                 await self._connect(url)
             beside.append(self._check_readiness(admin, stopping))
         if "dns" in self._parts:
             resolvers = []
-            for node in self._local.spec.nodes:
-                udp = self._stack.enter_context(await asyncio.to_thread(dns.socket_on, self._local, node.name))
-                resolvers.append(_Resolver(udp, dns.server_of(self._local, node.name), self._service))
+            for node in self._driver.spec.nodes:
+                udp = self._stack.enter_context(
+                    await asyncio.to_thread(dns.socket_on, require_local(self._driver), node.name)
+                )
+                resolvers.append(_Resolver(udp, dns.server_of(require_local(self._driver), node.name), self._service))
                 self._stack.callback(resolvers[-1].close)
             requests["dns"] = lambda number: resolvers[number % len(resolvers)].resolve(number)
         return [*beside, *(self._repeat(part, request, stopping) for part, request in requests.items())]
@@ -152,13 +155,13 @@ class Bystanders:
 
     async def _renewer(self) -> _Request:
         """Create a service account with Leases, and return its request once every replica permits it."""
-        local, secure = self._local, self._local.spec.tls
+        driver, secure = self._driver, self._driver.spec.tls
         self._stack.push_async_callback(self._remove)
-        async with tenant.administrator(local) as client:
+        async with tenant.administrator(driver) as client:
             await tenant.create_namespace(client, _OWN_NAMESPACE, [_ACCOUNT])
             await client.create(_LEASES, ({"metadata": {"name": f"lease-{n}"}} for n in range(_LEASE_COUNT)))
             token = await tenant.token_of(client, _OWN_NAMESPACE, _ACCOUNT) if secure else ""
-        renewer = await self._session(ssl.create_default_context(cafile=local.pki.ca) if secure else None, token)
+        renewer = await self._session(ssl.create_default_context(cafile=driver.pki.ca) if secure else None, token)
 
         def renew(number: int) -> Awaitable[str]:
             now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
@@ -166,7 +169,7 @@ class Bystanders:
             return self._send(renewer, "PATCH", path, {"spec": {"renewTime": now}}, number)
 
         deadline_s = self._clock.monotonic() + _PERMITTED_S
-        for number in range(len(local.spec.replicas)):
+        for number in range(len(driver.spec.replicas)):
             while why := await self._limited(renew, number):
                 if self._clock.monotonic() > deadline_s:
                     raise FaultError(f"a new service account cannot renew its Lease: {why}")
@@ -197,7 +200,7 @@ class Bystanders:
         """Send a request as client-go does behind a load balancer: try the next replica if the connection fails, and
         repeat a refused request only after ``Retry-After``."""
         while True:
-            urls = [url for url in tenant.http_urls(self._local) if url not in self._down]
+            urls = [url for url in tenant.http_urls(self._driver) if url not in self._down]
             if not urls:
                 await self._clock.sleep(1 / _RATE_PER_S)
                 continue
@@ -263,7 +266,7 @@ class Bystanders:
 
     async def _remove(self) -> None:
         try:
-            async with asyncio.timeout(_REMOVAL_S), tenant.administrator(self._local) as client:
+            async with asyncio.timeout(_REMOVAL_S), tenant.administrator(self._driver) as client:
                 await tenant.remove(client, _OWN_NAMESPACE, wait=False)
         except (TimeoutError, FaultError) as error:
             log.warning("the namespace %s is left for the next run to delete: %r", _OWN_NAMESPACE, error)

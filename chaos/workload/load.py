@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol, Self
 
-from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.observe import processes_by_node
+from chaos.cluster.driver import Capability, ClusterDriver
+from chaos.cluster.machine_cluster import require_machines
 from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl
 from chaos.history import Listing, Recorder, Stalled
 from chaos.judge.urls import only_requests_urls
@@ -35,7 +35,6 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, EtcdClient
-from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.transport.channel import Credentials
 
 __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]
@@ -95,7 +94,7 @@ class Load:
         credentials: Credentials | None = None,
         parts: Collection[str] = DEFAULT_PARTS,
         api: ApiClient | None = None,
-        cluster: LocalCluster | None = None,
+        cluster: ClusterDriver | None = None,
         urls: Sequence[TargetUrl] = (),
         target: Target = DEFAULT_TARGET,
     ) -> None:
@@ -158,18 +157,18 @@ class Load:
         if "deploy" in self._parts:
             if api is None or cluster is None:
                 raise ConfigError("the workload deploy needs a local cluster")
-            self._rollouts = Rollouts(api, lambda: processes_by_node(cluster), recorder, clock, rand)
+            self._rollouts = Rollouts(api, cluster.pods_by_node, recorder, clock, rand)
         self._stateful: StatefulPods | None = None
         if "stateful" in self._parts:
             if api is None or cluster is None:
                 raise ConfigError("workload stateful needs a cluster")
             # The pods of this part are programs of this machine and share a file. On other clusters nothing can be
             # observed of them, and the verdict says so.
-            if not (cluster.remote or cluster.spec.has_images):
+            if cluster.can(Capability.HOST_PROGRAMS) and not cluster.spec.has_images:
                 self._stateful = StatefulPods(api, recorder, clock, rand, len(cluster.spec.nodes))
         self.bystanders: Bystanders | None = None
         if BYSTANDER_PARTS & self._parts:
-            if cluster is None or cluster.remote:
+            if cluster is None or not cluster.can(Capability.HOST_PROGRAMS):
                 raise ConfigError("the workloads api and dns need a local cluster: run this on the cluster's machine")
             self.bystanders = Bystanders(self._parts, cluster, recorder, clock, rates.answer_s, target)
         self._plain: PlainClients | None = None
@@ -177,16 +176,17 @@ class Load:
             if api is None or cluster is None:
                 raise ConfigError("the workload plain needs a cluster")
             self._plain = PlainClients(cluster, api, recorder, clock, rates.writes, rates.answer_s)
+        machines = require_machines(cluster) if cluster is not None and cluster.can(Capability.POD_NETWORKS) else None
         self.paths: PathClients | None = None
         if PATH_PARTS & self._parts:
-            if not isinstance(cluster, MachineCluster):
+            if machines is None:
                 raise ConfigError("the workloads paths and kept need test machines")
-            self.paths = PathClients(self._parts, cluster, recorder, clock, rates.path_timeout_s)
+            self.paths = PathClients(self._parts, machines, recorder, clock, rates.path_timeout_s)
         self.fleet: FleetClients | None = None
         if "fleet" in self._parts:
-            if not isinstance(cluster, MachineCluster):
+            if machines is None:
                 raise ConfigError("the workload fleet needs test machines")
-            self.fleet = FleetClients(cluster, recorder, clock, rates.path_timeout_s)
+            self.fleet = FleetClients(machines, recorder, clock, rates.path_timeout_s)
         self.urls = UrlClients(urls, cluster, recorder, clock, rates.path_timeout_s) if "urls" in self._parts else None
         self._objects: ObjectRecorder | None = None
         if "objects" in self._parts:
@@ -195,7 +195,7 @@ class Load:
             namespaces = {one.namespace for one in target.workloads}
             self._objects = ObjectRecorder(api, namespaces, recorder, clock, rand, target.facts)
         self._new_pods = None
-        if self.urls is not None and api is not None and self._objects and not isinstance(cluster, MachineCluster):
+        if self.urls is not None and api is not None and self._objects and machines is None:
             self._new_pods = partial(request_new_pods, self.urls, api, recorder, clock, rand)
         self.demand: Demand | None = None
         if "demand" in self._parts:

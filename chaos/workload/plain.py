@@ -23,6 +23,7 @@ from typing import Any, Final
 import aiohttp
 import grpc
 
+from chaos.cluster.driver import ClusterDriver
 from chaos.history import Op, Recorder
 from chaos.judge.plain import BARE_GRPC, CHECKING_GRPC, KUBECONFIG, PLAIN
 from chaos.workload.pace import Pace
@@ -34,8 +35,7 @@ from controlplane.base.processes.options import split_address
 from controlplane.client import AlreadyExistsError, ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc
-from controlplane.qd.local_cluster.cluster import EVERY_NAME, LocalCluster
-from controlplane.qd.local_cluster.kubeconfig import shared_address
+from controlplane.qd.local_cluster.cluster import EVERY_NAME
 from controlplane.transport.channel import credentials_now
 
 __all__ = ["PlainClients"]
@@ -71,9 +71,9 @@ class PlainClients:
     """The part ``plain`` of a load. ``api`` creates and deletes the ConfigMaps."""
 
     def __init__(
-        self, local: LocalCluster, api: ApiClient, recorder: Recorder, clock: Clock, writes: float, timeout_s: float
+        self, driver: ClusterDriver, api: ApiClient, recorder: Recorder, clock: Clock, writes: float, timeout_s: float
     ) -> None:
-        self._local = local
+        self._driver = driver
         self._api = api
         self._recorder = recorder
         self._clock = clock
@@ -85,8 +85,8 @@ class PlainClients:
 
     async def start(self, stopping: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
         """Start the caches, and return the clients. These run until ``stopping`` is set. Raises ApiError."""
-        local, scheme = self._local, "https" if self._local.spec.tls else "http"
-        addresses = {replica.name: replica.client for replica in local.spec.replicas}
+        driver, scheme = self._driver, "https" if self._driver.spec.tls else "http"
+        addresses = {replica.name: replica.client for replica in driver.spec.replicas}
         target = "ipv4:" + ",".join(await asyncio.to_thread(_resolved, list(addresses.values())))
         calls: dict[str, _Call] = {
             BARE_GRPC: partial(self._call_grpc, self._stub(target, _ROUND_ROBIN), BARE_GRPC),
@@ -94,7 +94,7 @@ class PlainClients:
                 self._call_grpc, self._stub(target, _ROUND_ROBIN | _HEALTH, _KEEP_ALIVE), CHECKING_GRPC
             ),
         }
-        if not local.remote and (shared := await shared_address(local, timeout_s=_ADDRESS_S)):
+        if shared := await driver.shared_address(_ADDRESS_S):
             addresses[KUBECONFIG] = shared
             calls[KUBECONFIG] = partial(self._call_http, self._session(), f"{scheme}://{shared}")
         for client in calls:
@@ -117,14 +117,14 @@ class PlainClients:
             ("grpc.service_config", json.dumps(config)), ("grpc.default_authority", EVERY_NAME),
             ("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1), *more,
         ]  # fmt: skip
-        tls = credentials_now(self._local.credentials())
+        tls = credentials_now(self._driver.credentials())
         channel = grpc.aio.secure_channel(target, tls, options) if tls else grpc.aio.insecure_channel(target, options)
         self._stack.push_async_callback(channel.close)
         return api_pb2_grpc.ResourcesStub(channel)
 
     def _session(self) -> Callable[..., Any]:
         """Return the ``request`` method of a new pool of connections."""
-        session, credentials = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()), self._local.credentials()
+        session, credentials = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()), self._driver.credentials()
         session._retry_connection = False
         self._stack.push_async_callback(session.close)
         if credentials is None:

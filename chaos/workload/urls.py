@@ -18,7 +18,8 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from itertools import count
 from typing import Any, Final
 
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.driver import ClusterDriver
+from chaos.cluster.machine_cluster import require_machines
 from chaos.cluster.target import TargetUrl
 from chaos.history import Op, Recorder
 from chaos.judge.urls import KEPT, NEW, SLOW, is_answer, shown_url, shown_urls
@@ -28,7 +29,6 @@ from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient,
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.loop.cancellation import TaskGroup
-from controlplane.qd.local_cluster.cluster import LocalCluster
 
 __all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]
 
@@ -65,9 +65,9 @@ class UrlUser:
         ConfigError: the URL is invalid.
     """
 
-    def __init__(self, url: TargetUrl, local: LocalCluster | None, clock: Clock, timeout_s: float) -> None:
+    def __init__(self, url: TargetUrl, driver: ClusterDriver | None, clock: Clock, timeout_s: float) -> None:
         self.client = UrlClient(url)
-        self._machines = local if url.inside and isinstance(local, MachineCluster) else None
+        self._machines = require_machines(driver) if url.inside and driver is not None else None
         self._clock = clock
         self._timeout_s = timeout_s
         self._turns = count()
@@ -206,7 +206,7 @@ async def _limited(timeout_s: float, sending_s: float = 0.0) -> AsyncIterator[No
 
 
 async def unanswered_urls(
-    urls: Sequence[TargetUrl], local: LocalCluster | None, timeout_s: float = 2.0, *, times: int = 1
+    urls: Sequence[TargetUrl], driver: ClusterDriver | None, timeout_s: float = 2.0, *, times: int = 1
 ) -> dict[str, str]:
     """Request each URL ``times`` in a row. Return URL -> error for those that failed. Raises ConfigError for an invalid
     URL."""
@@ -217,7 +217,7 @@ async def unanswered_urls(
                 return why
         return ""
 
-    errors = await asyncio.gather(*(first_failure(UrlUser(url, local, SystemClock(), timeout_s)) for url in urls))
+    errors = await asyncio.gather(*(first_failure(UrlUser(url, driver, SystemClock(), timeout_s)) for url in urls))
     return {url.url: why for url, why in zip(urls, errors, strict=True) if why}
 
 
@@ -230,7 +230,12 @@ class UrlClients:
     """
 
     def __init__(
-        self, urls: Sequence[TargetUrl], local: LocalCluster | None, recorder: Recorder, clock: Clock, timeout_s: float
+        self,
+        urls: Sequence[TargetUrl],
+        driver: ClusterDriver | None,
+        recorder: Recorder,
+        clock: Clock,
+        timeout_s: float,
     ) -> None:
         self.urls = tuple({url.url: url for url in urls}.values())
         if not 1 <= len(self.urls) <= URLS_MAX:
@@ -239,7 +244,7 @@ class UrlClients:
             )
         self.names = shown_urls(one.url for one in self.urls)
         self.timeout_s = timeout_s
-        self._users = [UrlUser(url, local, clock, timeout_s) for url in self.urls]
+        self._users = [UrlUser(url, driver, clock, timeout_s) for url in self.urls]
         self._recorder = recorder
         self._clock = clock
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from chaos.cluster.local import LocalDriver
 from chaos.experiment import file as experiment
 from chaos.judge.checks.stateful import NEVER_TWO
 from chaos.run.actions import catalogue
@@ -83,6 +84,7 @@ async def play(build: Build, root: Path, *, port_base: int, hosts: str, say: Cal
             root, replicas=3, nodes=3, port_base=port_base, store="embedded", tls=True, hosts=hosts, manifest=_WEB
         )
         served.sources = cluster.sources
-        return await run(served, [experiment.read(build.plays, catalogue())], name=build.plays, seed=1, say=say)
+        chosen = experiment.read(build.plays, catalogue())
+        return await run(LocalDriver(served), [chosen], name=build.plays, seed=1, say=say)
     finally:
         cluster.down()

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.local import LocalDriver
 from chaos.faults import fault_named
 from chaos.faults.disks import until_dead
 from chaos.faults.small_disk import missing as small_disk_missing
@@ -74,7 +75,7 @@ class Rig:
         while not proof["bit"] and cluster.clock.monotonic() < deadline_s:  # this may take a while on a busy machine
             await self.write()
             proof = await made.proof(cluster, injection)
-        async with TestCluster.open(cluster.local, say=lambda _: None) as another:
+        async with TestCluster.open(cluster.driver, say=lambda _: None) as another:
             await another.look()
             for undo in injection.undo:
                 await made.undo(another, undo)
@@ -95,7 +96,7 @@ class Rig:
 async def test_disks_clocks_and_resources_bite_and_heal(qd: Qd) -> None:
     if library() is None:
         not_run("libfaketime is not installed (apt-get install faketime)")
-    async with TestCluster.open(LocalCluster.open(qd.root), say=lambda _: None) as cluster:
+    async with TestCluster.open(LocalDriver(LocalCluster.open(qd.root)), say=lambda _: None) as cluster:
         rig = Rig(cluster)
         for fault, params in (
             ("disk-error", {"errno": "EIO"}),
@@ -120,7 +121,7 @@ async def test_disks_clocks_and_resources_bite_and_heal(qd: Qd) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_a_full_disk_of_the_leader_and_its_data_back_in_their_place(qd: Qd) -> None:
-    async with TestCluster.open(LocalCluster.open(qd.root), say=lambda _: None) as cluster:
+    async with TestCluster.open(LocalDriver(LocalCluster.open(qd.root)), say=lambda _: None) as cluster:
         rig = Rig(cluster)
         found = await rig.bite("disk-full", seconds=1.0)
         assert found["means"] == ("failpoint" if small_disk_missing() else "small disk")
@@ -137,7 +138,7 @@ async def test_replicas_killed_in_the_middle_of_a_snapshot_leave_half_a_file_and
     assert [line.split()[0] for line in cut[1:]] == ["r1", "r2", "r3"]
     assert all(int(line.split()[4]) >= int(line.split()[1]) for line in cut[1:]), "the log it holds is dropped"
     assert "there are: r1, r2, r3" in qd.run("snapshot", "cut", "r9").stderr
-    async with TestCluster.open(LocalCluster.open(qd.root), say=lambda _: None) as cluster:
+    async with TestCluster.open(LocalDriver(LocalCluster.open(qd.root)), say=lambda _: None) as cluster:
         rig = Rig(cluster)
         found = await rig.bite("kill-cutting")
         assert "left saving.tmp" in found["proved"]["snapshot-cut-at-kill"], found
@@ -157,7 +158,7 @@ async def test_a_damaged_snapshot_is_set_aside_for_the_one_before_and_without_on
     for name in "r1", "r2", "r3":
         qd.ok("local", "kill", name)
     qd.ok("snapshot", "restore", file, "--yes")
-    async with TestCluster.open(LocalCluster.open(qd.root), say=lambda _: None) as cluster:
+    async with TestCluster.open(LocalDriver(LocalCluster.open(qd.root)), say=lambda _: None) as cluster:
         rig = Rig(cluster)
         leader = (await cluster.look()).leader
         follower = next(name for name in cluster.seen.replicas if name != leader)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.local import LocalDriver
 from chaos.faults import fault_named
 from chaos.judge.checks.stateful import AGAIN, NEVER_TWO
 from controlplane.base.rand import SeededRand
@@ -46,7 +47,7 @@ def ip(*arguments: str) -> str:
 
 @asynccontextmanager
 async def opened(qd: Qd) -> AsyncIterator[TestCluster]:
-    async with TestCluster.open(LocalCluster.open(qd.root), say=lambda _: None) as cluster:
+    async with TestCluster.open(LocalDriver(LocalCluster.open(qd.root)), say=lambda _: None) as cluster:
         await cluster.look()
         yield cluster
 

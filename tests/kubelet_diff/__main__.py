@@ -15,7 +15,7 @@ from collections import Counter
 from pathlib import Path
 
 from chaos import releases
-from chaos.cluster.machine_cluster import check_possible, log_paths
+from chaos.cluster.machine_cluster import check_possible
 from chaos.tracebacks import LogWatch, summary
 from controlplane.base.errors import ConfigError
 from controlplane.qd.local_cluster import containerd
@@ -156,7 +156,7 @@ def _listed(counts):
 def _run_inside(options):
     reports = new_reports("kubelet-diff")
     with running_cluster(options.inside, reports / "logs", options.runtimes, options.release) as cluster:
-        logs = LogWatch(lambda: log_paths(cluster))
+        logs = LogWatch(cluster.log_paths)
         totals, problems = asyncio.run(_compare(cluster, options, reports))
         problems += sorted({f"{path.name} has an error: {summary(error)}" for path, error in logs.errors(())})
     for problem in problems:

@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
-from chaos.cluster.machine_cluster import MachineCluster, check_possible, log_paths
+from chaos.cluster.machine_cluster import MachineCluster, check_possible
 from chaos.cluster.machines import PATIENCE_S
 from chaos.judge.findings import Verdict
 from chaos.report import line
@@ -136,7 +136,7 @@ def run_on_machines(arguments: argparse.Namespace, reports: Path, faults: FaultR
         arguments.inside, filled_registry(arguments.images, say), reports / "logs", *options,
         runtime=arguments.runtime, store=arguments.store, has_spared=arguments.faults == "kills",
     ) as cluster:  # fmt: skip
-        logs = LogWatch(lambda: log_paths(cluster))
+        logs = LogWatch(cluster.log_paths)
         return asyncio.run(run_tests(arguments, cluster, reports, faults)), errors_in(logs)
 
 

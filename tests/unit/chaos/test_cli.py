@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner, Result
 
 from chaos import cli as cli_module
 from chaos.experiment import file as experiment
@@ -16,13 +17,18 @@ from chaos.judge.verdict import judge_history
 from chaos.run.actions import catalogue
 from chaos.run.runner import RunResult
 from chaos.workload.load import Rates
+from controlplane.qd.cli.main import cli
 from tests.unit.chaos.cli_support import qd, write
 from tests.unit.chaos.judge.verdict_support import played
 from tests.unit.chaos.stories import Story, change_row
 
 
+def verify(*argv: str) -> Result:
+    return CliRunner().invoke(cli, ["verify", *argv])
+
+
 def test_a_history_that_holds_ends_0(tmp_path: Path) -> None:
-    result = qd(tmp_path, "verify", str(write(tmp_path / "h.jsonl", played().history())))
+    result = verify(str(write(tmp_path / "h.jsonl", played().history())))
     assert result.exit_code == 0, result.output
     assert result.stdout.endswith("verdict: PASS\n")
 
@@ -30,20 +36,20 @@ def test_a_history_that_holds_ends_0(tmp_path: Path) -> None:
 def test_a_history_that_does_not_ends_1(tmp_path: Path) -> None:
     history = played().history()
     change_row(history, history.of_kind("put")[3].key)
-    result = qd(tmp_path, "verify", str(write(tmp_path / "h.jsonl", history)), "-o", "json")
+    result = verify(str(write(tmp_path / "h.jsonl", history)), "-o", "json")
     assert result.exit_code == 1
     assert json.loads(result.stdout)["verdict"] == "FAIL"
 
 
 def test_a_history_that_proves_nothing_ends_4(tmp_path: Path) -> None:
-    result = qd(tmp_path, "verify", str(write(tmp_path / "h.jsonl", Story().history())))
+    result = verify(str(write(tmp_path / "h.jsonl", Story().history())))
     assert result.exit_code == 4
     assert "verdict: INCONCLUSIVE" in result.stdout
 
 
 def test_a_file_that_is_no_history_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "poem.txt").write_text("roses are red\n")
-    result = qd(tmp_path, "verify", str(tmp_path / "poem.txt"))
+    result = verify(str(tmp_path / "poem.txt"))
     assert result.exit_code == 2
     assert "poem.txt is not a history" in result.stderr
 

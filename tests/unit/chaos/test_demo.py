@@ -25,7 +25,7 @@ RELEASED = {"leader-kill", "node-kill", "scaling", "noisy-program", "disaster"}
 
 
 def cluster(store: str = "embedded") -> Any:
-    return SimpleNamespace(spec=SimpleNamespace(store_kind=store))
+    return SimpleNamespace(root=Path(), spec=SimpleNamespace(store_kind=store))
 
 
 def planned(store: str) -> set[str]:

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.app.cli import check_command
 from chaos.app.gateway import qd_environment
+from chaos.cluster.local import LocalDriver
 from controlplane.base.errors import ConfigError
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
@@ -36,7 +37,7 @@ def test_a_folder_is_refused(tmp_path: Path) -> None:
 
 def test_qd_in_a_check_uses_the_temporary_cluster(tmp_path: Path) -> None:
     local = LocalCluster(tmp_path, plan(replicas=1, nodes=3, port_base=20_024, tls=True))
-    variables = qd_environment(local)
+    variables = qd_environment(LocalDriver(local))
     assert variables.pop("QD_ENDPOINTS") == local.spec.endpoints[0]
     assert sorted(variables) == ["QD_CACERT", "QD_CERT", "QD_FOLDER", "QD_KEY"]
     assert all(Path(value).is_relative_to(tmp_path) for value in variables.values())

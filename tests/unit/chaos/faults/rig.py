@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.observe import ObservedPod
 from chaos.cluster.selectors import ObservedCluster
 from chaos.cluster.undo import UndoList
@@ -41,7 +42,6 @@ class FakeCluster:
         self.calls: list[str] = []
         self.refuse: set[str] = set()
         self.processes = FakeProcesses()
-        self.remote = False
         self.sources: dict[str, Path] = {}
 
     @property
@@ -125,7 +125,7 @@ def cluster(root: Path, *, client: Any = None, **seen: Any) -> tuple[TestCluster
     local = FakeCluster(root)
     names = tuple(r.name for r in local.spec.replicas), tuple(n.name for n in local.spec.nodes)
     found = TestCluster(
-        local=cast(Any, local), client=client, kv=cast(Any, FakeStore("r3")), replicas=cast(Any, None),
+        driver=LocalDriver(cast(Any, local)), client=client, kv=cast(Any, FakeStore("r3")), replicas=cast(Any, None),
         pods=cast(Any, FakePods()), links=None, clock=ManualClock(), rand=SeededRand(1), say=lambda _: None,
         undo=UndoList(root / "chaos"),
         seen=ObservedCluster(*names, **{"leader": "r2", "manager": "r3", "term": 4, "pods": PODS, **seen}),

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.undo import FaultError, ImpossibleError, Undo
 from chaos.faults import REGISTRY, cloud_settings
 from chaos.faults.autoscaling import why_not
@@ -65,7 +66,7 @@ def local_cluster(root: Path, settings: bytes = SETTINGS, **wanted: Any) -> Loca
 
 def rig(root: Path) -> tuple[TestCluster, FakeApi]:
     api = InstantApi()
-    return replace(cluster(root, client=api)[0], local=local_cluster(root), clock=JumpingClock()), api
+    return replace(cluster(root, client=api)[0], driver=LocalDriver(local_cluster(root)), clock=JumpingClock()), api
 
 
 def grown(on: TestCluster, api: FakeApi) -> Undo:
@@ -216,7 +217,7 @@ async def test_undoing_node_add_keeps_a_node_with_a_volume(tmp_path, monkeypatch
     """Regression: the node was removed with the files of its volumes. A folder outlives a retained volume's object."""
     (on, api), said, started = rig(tmp_path), [], []
     grown(on, api)
-    on = replace(on, local=LocalCluster.open(tmp_path), say=said.append)
+    on = replace(on, driver=LocalDriver(LocalCluster.open(tmp_path)), say=said.append)
     fault, undo = REGISTRY["node-add"], Undo("node-add", {"remove": "node-3"})
 
     def arrive(*_):
@@ -251,6 +252,6 @@ async def test_undoing_node_add_removes_a_node_with_only_pods(tmp_path):
     api.put(pod_on("node-3"))
     api.put(volume_on("node-1"))
     (on.local.node_dir("node-3") / "volumes/.restic-cache").mkdir(parents=True)
-    on = replace(on, local=LocalCluster.open(tmp_path))
+    on = replace(on, driver=LocalDriver(LocalCluster.open(tmp_path)))
     await REGISTRY["node-add"].undo(on, Undo("node-add", {"remove": "node-3"}))
     assert (planned_nodes(tmp_path), api.all(Node)) == (["node-1", "node-2"], [])

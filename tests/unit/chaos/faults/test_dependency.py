@@ -62,7 +62,7 @@ class Caller:
     async def recovery_s(self) -> float:
         cluster: Any = SimpleNamespace(
             clock=self.clock, pods=self, local=None, rand=SeededRand(1), client=FakeApi(), say=Mock(),
-            target=SimpleNamespace(urls=[TargetUrl("http://web/")]),
+            driver=Mock(pod_processes=lambda: {"uid": []}), target=SimpleNamespace(urls=[TargetUrl("http://web/")]),
         )  # fmt: skip
         fault = dependency.DependencyLoss()
         injection = fault.plan(cluster, (), {"service": "shop/db", "callers": [WEB]}, cluster.rand)
@@ -74,7 +74,6 @@ class Caller:
 def caller(monkeypatch: pytest.MonkeyPatch) -> Caller:
     made = Caller()
     monkeypatch.setattr(dependency, "FaultLease", made.lease)
-    monkeypatch.setattr(dependency, "processes_of_pods", lambda _: {"uid": []})
     monkeypatch.setattr(UrlUser, "failure", made.failure)
     return made
 
@@ -134,6 +133,6 @@ async def test_a_busy_host_excuses_only_a_caller_that_it_starves(
         await caller.recovery_s()
 
 
-def test_a_running_process_is_sampled_and_an_ended_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dependency, "processes_of_pods", lambda _: {"uid": [2**30, os.getpid()]})
-    assert dependency._runnable(Mock()).keys() & {2**30, os.getpid()} == {os.getpid()}
+def test_a_running_process_is_sampled_and_an_ended_one_is_not() -> None:
+    cluster = Mock(driver=Mock(pod_processes=lambda: {"uid": [2**30, os.getpid()]}))
+    assert dependency._runnable(cluster).keys() & {2**30, os.getpid()} == {os.getpid()}

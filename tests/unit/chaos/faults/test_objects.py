@@ -14,7 +14,7 @@ import pytest
 from chaos import releases
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod
-from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError, Injection
+from chaos.cluster.undo import DeviationError, FaultError, Injection
 from chaos.faults import fault_named, members
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.rand import SeededRand
@@ -220,14 +220,6 @@ class Serving:
 
     async def status(self, name: str) -> Any:
         return SimpleNamespace(ready=True, leader="r2")
-
-
-def test_through_agents_replicas_are_restarted_in_turn_and_nodes_are_not(tmp_path: Path) -> None:
-    on, cluster, _ = rig(tmp_path)
-    cluster.remote = True
-    assert fault_named("rolling-restart").plan(on, ["r1"], {}, RAND).victims == ("r1",)
-    with pytest.raises(ImpossibleError, match="rolling-restart of node-1"):
-        fault_named("rolling-restart").plan(on, ["r1", "node-1"], {}, RAND)
 
 
 def test_a_rolling_restart_takes_the_leader_last(tmp_path: Path) -> None:

@@ -12,11 +12,12 @@ from unittest.mock import Mock
 import pytest
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.selectors import SELECTORS, TargetError, resolve
 from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
 from chaos.cluster.undo import BlockedError, DeviationError, ImpossibleError, Injection, Undo, UndoList
 from chaos.cluster.workloads import list_messages, read_workload
-from chaos.faults import REGISTRY, objects, process
+from chaos.faults import REGISTRY, objects
 from chaos.run import steady_state
 from chaos.run.trial import undo_entry
 from controlplane.base.errors import Code, ConfigError, QuarterdeckError
@@ -57,8 +58,8 @@ async def test_only_faults_of_nodes_touch_pods_outside_the_target(
     groups = {pod.metadata.uid: 2**30 + n for n, pod in enumerate(pods.values())}
     signalled: set[int] = set()
     monkeypatch.setattr(os, "killpg", lambda group, _: signalled.add(group))
-    monkeypatch.setattr(process, "processes_of_pods", lambda _: {uid: [group] for uid, group in groups.items()})
-    monkeypatch.setattr(process, "containers_of_pods", lambda _: {uid: {"main": n} for uid, n in groups.items()})
+    monkeypatch.setattr(LocalDriver, "pod_processes", lambda _: {uid: [group] for uid, group in groups.items()})
+    monkeypatch.setattr(LocalDriver, "pod_containers", lambda _: {uid: {"main": n} for uid, n in groups.items()})
     monkeypatch.setattr(objects, "_ROLLOUT_TIMEOUT_S", 0.0)
     selectors = [*SELECTORS, *(f"pod/{name}" for name in pods), *(f"container/{name}/main" for name in pods)]
     selectors += [f"pod-of/{name}" for name in (CART, DB, "default/deployment/cart", "shop/deployment/cart-canary")]
@@ -212,7 +213,7 @@ async def test_the_steady_state_follows_the_current_number_of_each_workload(
 ) -> None:
     shop = await Shop.create()
     uids = [pod.metadata.uid for pod in (await shop.pods()).values()]
-    monkeypatch.setattr(steady_state, "processes_of_pods", lambda _: uids)
+    monkeypatch.setattr(LocalDriver, "pod_processes", lambda _: uids)
     monkeypatch.setattr(steady_state, "_PODS_TIMEOUT_S", 0.0)
     monkeypatch.setattr(steady_state, "_RECOUNT_S", 0.0)
     async with shop.open(tmp_path, CART, DB) as on:

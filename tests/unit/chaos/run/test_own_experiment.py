@@ -231,5 +231,5 @@ async def test_missing_links_are_reported_before_the_load(monkeypatch: pytest.Mo
     for name in ("check_runnable", "LogWatch", "_Runner._describe"):
         monkeypatch.setattr(f"chaos.run.runner.{name}", Mock())
     with pytest.raises(ConfigError, match="wants no pods"):
-        await runner.run(on.local, [parsed({"rollbacks": [fault("partition")]})], name="mine", seed=1, say=said.append)
+        await runner.run(on.driver, [parsed({"rollbacks": [fault("partition")]})], name="mine", seed=1, say=said.append)
     assert "keep the data" in "".join(said)

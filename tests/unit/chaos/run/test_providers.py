@@ -8,12 +8,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from chaos.cluster.local import LocalDriver
 from chaos.cluster.target import Target, TargetUrl
 from chaos.cluster.undo import DeviationError
 from chaos.experiment.file import Activity, parse
@@ -41,7 +43,7 @@ def probe(provider: Any, tolerance: Any = 0, *, folder: Path = Path(), allow: bo
 @pytest.fixture
 def trial(tmp_path: Path) -> Trial:
     (tmp_path / "kubeconfig").touch()
-    cluster = SimpleNamespace(local=SimpleNamespace(root=tmp_path, remote=False), clock=JumpingClock(), say=print)
+    cluster = SimpleNamespace(driver=LocalDriver(Mock(root=tmp_path)), clock=JumpingClock(), say=print)
     return Trial(cast(Any, cluster), cast(Any, None), "mine", 1, cast(Any, None), 1, "test")
 
 

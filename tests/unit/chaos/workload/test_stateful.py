@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import pytest
 
+from chaos.cluster.local import LocalDriver
 from chaos.history import Header, Recorder, Stamp
 from chaos.workload import stateful_pod
 from chaos.workload.load import Load, Rates
@@ -89,7 +90,7 @@ async def test_where_pods_have_the_files_of_an_image_nothing_is_known_of_them(
     with Recorder(tmp_path / "history.jsonl", Header("run", "/", "", []), SystemClock()) as recorder:
         load = Load(
             ["127.0.0.1:9010"], ("127.0.0.1", 9010), prefix="/", recorder=recorder, rates=Rates(), clock=SystemClock(),
-            rand=SystemRand(), parts=["stateful"], api=cast(Any, object()), cluster=cluster,
+            rand=SystemRand(), parts=["stateful"], api=cast(Any, object()), cluster=LocalDriver(cluster),
         )  # fmt: skip
         await load.close()
     assert (load._stateful is not None) is works
