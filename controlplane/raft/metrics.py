@@ -56,3 +56,10 @@ TERM = Gauge("quarterdeck_raft_term", "Raft term.")
 SNAPSHOTS_INSTALLED = Counter(
     "quarterdeck_raft_snapshots_installed_total", "Snapshots received from the leader and installed."
 )
+
+
+def log_syncs() -> tuple[int, float]:
+    """Return the number of this process's syncs of the log, and their total time in seconds."""
+    (metric,) = WAL_FSYNC_SECONDS.collect()
+    values = {sample.name.removeprefix(metric.name): sample.value for sample in metric.samples}
+    return int(values["_count"]), values["_sum"]

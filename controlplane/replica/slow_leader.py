@@ -26,7 +26,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.host.capacity import slow_step_s
 from controlplane.base.processes.process import LOOP_STARVED_SECONDS
-from controlplane.raft.metrics import WAL_FSYNC_SECONDS
+from controlplane.raft.metrics import log_syncs
 from controlplane.raft.spacing import runnable_s
 from controlplane.raft.types import RaftHandle
 
@@ -183,8 +183,7 @@ class SlowLeader:
         return _WIRE.pack(*self._totals())
 
     def _measured(self) -> WaitTotals:
-        syncs, starved = WAL_FSYNC_SECONDS, next(iter(LOOP_STARVED_SECONDS.collect())).samples[0]
+        syncs, sync_s = log_syncs()
+        starved = next(iter(LOOP_STARVED_SECONDS.collect())).samples[0]
         now_s = self._clock.monotonic()
-        return WaitTotals(
-            now_s, sum(syncs.counts), syncs.sum, starved.value, time.thread_time(), runnable_s(), slow_step_s(now_s)
-        )
+        return WaitTotals(now_s, syncs, sync_s, starved.value, time.thread_time(), runnable_s(), slow_step_s(now_s))
