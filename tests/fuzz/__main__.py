@@ -17,7 +17,7 @@ _REPORTS = Path("reports/fuzz")
 _PARSERS = (
     "controlplane.base.formats.encoding", "controlplane.qd.machine.movable", "controlplane.rest.spdy",
     "controlplane.transport.h2",
-    "controlplane.transport.peer_connection", "node.dns", "node.images.unpack", "node.ingress.connections", "tarfile",
+    "controlplane.transport.peer_connection", "node.dns", "node.images.unpack", "node.ingress", "tarfile",
     "hpack",
 )  # fmt: skip
 

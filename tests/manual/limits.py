@@ -34,6 +34,7 @@ from controlplane.transport.ports import http, paced_port
 from controlplane.transport.server import ServerOptions
 from node.dns import dns_server
 from node.images import archive, permissions, store, unpack
+from node.ingress import answers as ingress_answers
 from node.ingress import connections as ingress_connections
 from node.ingress import exchange as ingress_exchange
 from node.ingress import forward as ingress_forward
@@ -215,7 +216,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "connections of one client to Ingresses": ingress.CONNECTIONS_OF_CLIENT_MAX,
         "headers of a request to an Ingress": ingress.HEADERS_MAX,
         "the size of such a header, or of the request line": _size(ingress.HEADER_BYTES_MAX),
-        "the size of all headers of a backend's answer": _size(ingress_connections.HEAD_BYTES_MAX),
+        "the size of all headers of a backend's answer": _size(ingress_answers.HEAD_BYTES_MAX),
         "interim answers of a backend to one request": ingress_exchange.INTERIM_MAX,
         "endpoints that an Ingress tries for one request": ingress_forward.ATTEMPTS_MAX,
         "endpoints that may get the same safe request": ingress_forward.SENDS_MAX,
