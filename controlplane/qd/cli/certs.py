@@ -19,9 +19,6 @@ from controlplane.client import EtcdClient
 from controlplane.client.members_client import MembersClient
 from controlplane.kube.backups import moment_text
 from controlplane.local.pki import ADMIN, IssuedCertificate, Pki
-from controlplane.qd.cli.certs_revoke import common_names, revoke_in_cluster
-from controlplane.qd.cli.certs_roles import bind_role, namespace_of_role
-from controlplane.qd.cli.certs_sharing import share_local_cluster
 from controlplane.qd.cli.global_options import given_namespace
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save, servers_of, shared_address
@@ -30,6 +27,9 @@ from controlplane.qd.machine.cluster import JoinedReplica
 from controlplane.qd.machine.contexts import contexts_of
 from controlplane.qd.machine.rotation_steps import AuthorityRotation, RotationOptions
 from controlplane.qd.machine.settings import MachineSettings, has_authority_key
+from controlplane.qd.procedures.local_sharing import share_local_cluster
+from controlplane.qd.procedures.revocation import common_names, revoke_in_cluster
+from controlplane.qd.procedures.user_roles import bind_role, namespace_of_role
 from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option
 from controlplane.qd.terminal.tables import table

@@ -56,8 +56,8 @@ async def _has_agent(http: HttpClient, node: ObjectQuery) -> bool | None:
 
 async def _machines_among(settings: CliSettings, nodes: dict[str, bool | None]) -> list[str]:
     # These imports are slow.
-    from controlplane.qd.cli.certs_revoke import machine_credentials
     from controlplane.qd.machine.removal import is_being_removed
+    from controlplane.qd.procedures.revocation import machine_credentials
 
     if await machine_credentials(settings) is None:
         return []

@@ -17,7 +17,6 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.qd.cli.local_restore import restore_local
 from controlplane.qd.cli.restore_choices import choice_options
 from controlplane.qd.local_cluster import etcdctl, hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
@@ -29,6 +28,7 @@ from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.bring_up import bring_up
 from controlplane.qd.procedures.old_access import decide_for_local, old_access_option
 from controlplane.qd.procedures.waiting import POLL_S
+from controlplane.qd.procedures.whole_restore.local import restore_local
 from controlplane.qd.terminal.common import CliSettings, coroutine, err, settings_of
 from controlplane.qd.terminal.example_files import ExampleFile
 from controlplane.qd.terminal.options import (

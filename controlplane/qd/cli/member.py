@@ -227,10 +227,10 @@ async def remove(context: click.Context, which: str, output: str, dry_run: bool,
     `qd join` with a new token brings it back.
     """
     # These imports are slow.
-    from controlplane.qd.cli.certs_revoke import machine_credentials
     from controlplane.qd.machine.admin import ClusterAdmin
     from controlplane.qd.machine.removal import is_being_removed, remove_member
     from controlplane.qd.machine.volumes import describe_volumes_on
+    from controlplane.qd.procedures.revocation import machine_credentials
 
     settings = settings_of(context)
     async with settings.admin() as admin:

@@ -25,8 +25,6 @@ from controlplane.base.rand import SystemRand
 from controlplane.local.processes import ProcessError
 from controlplane.qd.cli.global_options import is_typed
 from controlplane.qd.cli.restore_choices import choice_options
-from controlplane.qd.cli.server_restore import check_source, restore_cluster
-from controlplane.qd.cli.snapshot.source import Source
 from controlplane.qd.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
 from controlplane.qd.doctor.checkup import warn_about_machine
 from controlplane.qd.local_cluster.cluster import LocalCluster
@@ -77,6 +75,8 @@ from controlplane.qd.machine.unit import (
     stop_service,
 )
 from controlplane.qd.old_access.decision import OldAccess
+from controlplane.qd.procedures.snapshots.source import Source
+from controlplane.qd.procedures.whole_restore.first_machine import check_source, restore_cluster
 from controlplane.qd.terminal.common import coroutine, err, fail, settings_of
 from controlplane.replica.moving.saved import save_access
 from controlplane.transport.tls import Reloader

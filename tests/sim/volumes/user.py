@@ -18,7 +18,9 @@ from controlplane.client.backup_objects import (
 )
 from controlplane.kube.backups import BackupRequests
 from controlplane.kube.volume_history import VolumeCatalog
-from controlplane.qd.cli.backup import accept, choice, claims, move, orders, volume_undo
+from controlplane.qd.cli.backup import accept, move
+from controlplane.qd.procedures.volumes import choice, claims, orders
+from controlplane.qd.procedures.volumes.undo import plan_volume_undo, undo_volumes
 from controlplane.qd.terminal.common import CommandError
 from tests.sim.volumes.checks import WEEK_MS
 from tests.sim.volumes.faults import drained, new_manager
@@ -163,14 +165,14 @@ async def undo(world, *, must_work=False):
     volume, order, undone = recent[-1].old.volume, world.rand.token(4).hex(), []
 
     async def command():
-        if (plan := await volume_undo.plan_volume_undo(world.user, "default", volume)) is None:
+        if (plan := await plan_volume_undo(world.user, "default", volume)) is None:
             raise ConfigError("there is nothing to undo")
         names = world.apps[world.app_of[volume]]
         for switch in (one for one in checks.switches if one.order == plan.id and one.old.volume in names):
             switch.is_handled = True
             if "its last backup" not in plan.lines[0]:
                 undone.append((switch.old, switch.old.writes))
-        await volume_undo.undo_volumes(world.user, plan, order)
+        await undo_volumes(world.user, plan, order)
 
     if await _succeeds(world, f"undo {volume} as {order}", command()):
         for old, writes in undone:

@@ -19,7 +19,7 @@ from controlplane.pb.etcd.rpc_pb2 import TxnRequest
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
-from controlplane.qd.cli.snapshot.source import Source, snapshot_file
+from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.bolt_file import open_bolt_file
 from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot

@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.base.errors import ConfigError
 from controlplane.kube.backups import BackupSettings
-from controlplane.qd.cli.snapshot.newest import settle_installation
+from controlplane.qd.procedures.whole_restore.newest import settle_installation
 from controlplane.recovery.installation_objects import InstallationObjects
 from controlplane.recovery.place import BackupPlace, moved_to
 from controlplane.recovery.restore import RestoreChoices

@@ -14,8 +14,8 @@ from controlplane.client import ConflictError
 from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import claim_of
 from controlplane.kube.volume_history import HISTORY, history_of
-from controlplane.qd.cli.backup.common import POLL_S, current_status
-from controlplane.qd.cli.backup.volume_undo import list_replaced
+from controlplane.qd.procedures.backups.progress import POLL_S, current_status
+from controlplane.qd.procedures.volumes.undo import list_replaced
 from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
 from controlplane.qd.terminal.options import destructive_options, may_proceed, offer_namespaces
 

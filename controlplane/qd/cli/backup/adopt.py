@@ -13,7 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import AlreadyExistsError
 from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
-from controlplane.qd.cli.backup.common import current_status
+from controlplane.qd.procedures.backups.progress import current_status
 from controlplane.qd.terminal.common import coroutine, fail, settings_of
 from controlplane.qd.terminal.options import confirm, context_note, destructive_options
 

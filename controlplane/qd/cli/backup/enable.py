@@ -18,9 +18,9 @@ from controlplane.client.backup_objects import definitions, read_settings, write
 from controlplane.client.restic.command import INSTALL_HINT, Restic, repository_in
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
-from controlplane.qd.cli.backup.common import current_status, given_secret
 from controlplane.qd.cli.backup.requests import save_objects
-from controlplane.qd.cli.backup_location import cluster_id_of, save_cluster_keys, warn_about_token
+from controlplane.qd.procedures.backups.location import cluster_id_of, save_cluster_keys, warn_about_token
+from controlplane.qd.procedures.backups.progress import current_status, given_secret
 from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
 from controlplane.qd.terminal.options import Seconds
 from controlplane.recovery.config import KEEP, KeepRules

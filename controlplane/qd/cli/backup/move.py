@@ -24,8 +24,8 @@ from controlplane.kube.backups import (
 from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volume_groups import home_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
-from controlplane.qd.cli.backup.common import POLL_S, ProgressLines, current_status
-from controlplane.qd.cli.backup.orders import follow_orders
+from controlplane.qd.procedures.backups.progress import POLL_S, ProgressLines, current_status
+from controlplane.qd.procedures.volumes.orders import follow_orders
 from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
 from controlplane.qd.terminal.options import confirm, destructive_options
 from controlplane.qd.terminal.tables import table

@@ -24,7 +24,7 @@ from controlplane.kube.backups import (
     span_text,
 )
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
-from controlplane.qd.cli.backup.common import POLL_S, ProgressLines, current_status
+from controlplane.qd.procedures.backups.progress import POLL_S, ProgressLines, current_status
 from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
 from controlplane.qd.terminal.options import Seconds, output_option, print_json, print_report
 

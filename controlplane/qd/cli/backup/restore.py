@@ -21,16 +21,21 @@ from controlplane.client.storage_objects import read
 from controlplane.kube.backups import RESTORED, VolumeBackup, moment_text, order_of
 from controlplane.kube.names import check_name_label, check_name_subdomain
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
-from controlplane.qd.cli.backup.choice import AmbiguousRestoreError, BackupChoice, command_for
-from controlplane.qd.cli.backup.claims import ClaimRestore, claim_for, order_claims, plan_claims
-from controlplane.qd.cli.backup.common import current_status
-from controlplane.qd.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
-from controlplane.qd.cli.backup.orders import follow_orders, wait_until_detached
-from controlplane.qd.cli.snapshot.source import encryption_option, parse_time_ms
-from controlplane.qd.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.saved_objects import settle_namespace
+from controlplane.qd.procedures.backups.progress import current_status
 from controlplane.qd.procedures.old_access import old_access_option
+from controlplane.qd.procedures.partial_restore.namespaces import (
+    choose_backups,
+    find_deletions,
+    open_history,
+    read_namespace,
+)
+from controlplane.qd.procedures.partial_restore.undoable import begin_record, confirm_replacements, fail_for, undoable
+from controlplane.qd.procedures.snapshots.source import encryption_option, parse_time_ms
+from controlplane.qd.procedures.volumes.choice import AmbiguousRestoreError, BackupChoice, command_for
+from controlplane.qd.procedures.volumes.claims import ClaimRestore, claim_for, order_claims, plan_claims
+from controlplane.qd.procedures.volumes.orders import follow_orders, wait_until_detached
 from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
 from controlplane.qd.terminal.options import destructive_options, offer_namespaces
 from controlplane.recovery.objects.history import ClusterHistory

@@ -15,8 +15,8 @@ from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, mo
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.volume_history import ReplacedFiles, history_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
-from controlplane.qd.cli.backup.common import current_status
 from controlplane.qd.cli.global_options import given_namespace
+from controlplane.qd.procedures.backups.progress import current_status
 from controlplane.qd.terminal.common import EXIT_REFUSED, coroutine, settings_of
 from controlplane.qd.terminal.options import offer_namespaces, output_option
 from controlplane.qd.terminal.tables import table

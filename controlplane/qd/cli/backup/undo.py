@@ -14,8 +14,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.client.backup_objects import list_local_volumes
 from controlplane.kube.backups import claim_of, moment_text, order_of
 from controlplane.kube.names import check_name_label
-from controlplane.qd.cli.backup.volume_undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
-from controlplane.qd.cli.snapshot.undoable import begin_record, fail_for, undoable
+from controlplane.qd.procedures.partial_restore.undoable import begin_record, fail_for, undoable
+from controlplane.qd.procedures.volumes.undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
 from controlplane.qd.terminal.common import Client, coroutine, fail, settings_of
 from controlplane.qd.terminal.options import confirm, destructive_options, offer_namespaces
 from controlplane.recovery.objects.undo import UndoRecord, endangered_volumes, list_records, plan_undo

@@ -13,7 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.files.presence import exists
 from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.qd.cli.global_options import given_namespace
-from controlplane.qd.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
+from controlplane.qd.procedures.snapshots.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.qd.terminal.common import coroutine, err, fail
 from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import Contents, ObjectId, contents_of

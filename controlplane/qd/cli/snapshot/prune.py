@@ -6,7 +6,7 @@ import time
 
 import click
 
-from controlplane.qd.cli.snapshot.place import local_place, open_repository
+from controlplane.qd.procedures.snapshots.place import local_place, open_repository
 from controlplane.qd.terminal.common import coroutine, err, settings_of
 from controlplane.qd.terminal.options import Seconds, confirm, destructive_options, wants_questions
 from controlplane.recovery.config import KeepRules

@@ -24,13 +24,13 @@ from controlplane.base.files.presence import glob
 from controlplane.client import ApiError, OperatorClient, UnavailableError
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.qd.cli.global_options import given_namespace, is_typed
-from controlplane.qd.cli.local_restore import restore_local
 from controlplane.qd.cli.restore_choices import choice_options, print_settings
-from controlplane.qd.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import write_grants
 from controlplane.qd.procedures.old_access import decide_for_snapshot, fail_unless_granted
+from controlplane.qd.procedures.snapshots.source import Source, encryption_option, snapshot_file, source_options
+from controlplane.qd.procedures.whole_restore.local import restore_local
 from controlplane.qd.terminal.common import (
     EXIT_USAGE,
     CliSettings,
@@ -287,9 +287,9 @@ async def _restore_live(
     *, dry_run: bool, yes: bool, no_undo: bool, force: bool, old_access: OldAccess | None,
 ) -> None:  # fmt: skip
     # These imports are slow, and other restores do not need them.
-    from controlplane.qd.cli.snapshot.way_back import state_saved
     from controlplane.qd.machine.admin import ClusterAdmin
     from controlplane.qd.machine.restore_steps import replace_state, returning_bindings
+    from controlplane.qd.procedures.whole_restore.way_back import state_saved
     from controlplane.recovery.restore import plan_of, preview_live
 
     plan = await asyncio.to_thread(plan_of, path)
@@ -337,7 +337,7 @@ async def _restore_live(
 
 
 async def _resume_backups(settings: CliSettings, location: BackupSettings | None) -> None:
-    from controlplane.qd.cli.backup_location import cluster_id_of, resume_backups, save_cluster_keys
+    from controlplane.qd.procedures.backups.location import cluster_id_of, resume_backups, save_cluster_keys
 
     try:
         async with settings.connected() as client:
@@ -426,7 +426,7 @@ def _check_seed(path: Path, name: str, data_dir: Path, initial_cluster: str, clu
 def _seed(
     path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_token: str, location: BackupSettings | None
 ) -> None:
-    from controlplane.qd.cli.backup_location import say_backups_are_off
+    from controlplane.qd.procedures.backups.location import say_backups_are_off
     from controlplane.recovery.restore import restore_member
     from controlplane.recovery.succession import note_location
 
@@ -472,8 +472,13 @@ async def _restore_part(
         CommandError: an object is not back.
     """
     # These imports are slow, and only this restore needs them.
-    from controlplane.qd.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
     from controlplane.qd.old_access.saved_objects import settle_namespace
+    from controlplane.qd.procedures.partial_restore.undoable import (
+        begin_record,
+        confirm_replacements,
+        fail_for,
+        undoable,
+    )
     from controlplane.recovery.objects.plan import plan_namespace, plan_objects
     from controlplane.recovery.objects.selection import in_namespace
     from controlplane.recovery.resources import contents_of

@@ -9,8 +9,8 @@ import click
 
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.client import EtcdClient
-from controlplane.qd.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
 from controlplane.qd.procedures.save_snapshot import save_snapshot
+from controlplane.qd.procedures.snapshots.place import is_repository, keys_of, local_place, scratch_folder
 from controlplane.qd.terminal.common import (
     EXIT_REFUSED,
     EXIT_UNREACHABLE,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.cli.snapshot.place import (
+from controlplane.qd.procedures.snapshots.place import (
     CLUSTER_OPTION,
     KEY_OPTION,
     is_repository,

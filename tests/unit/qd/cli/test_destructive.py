@@ -28,9 +28,9 @@ def test_recover_dry_run_reports_an_interrupted_recovery(tmp_path: Path) -> None
 
 
 def test_only_kept_data_of_another_cluster_needs_force(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controlplane.qd.cli.local_restore._save_kept", stop := Mock())
-    monkeypatch.setattr("controlplane.qd.cli.local_settings.LocalSettings.compare", AsyncMock())
-    monkeypatch.setattr("controlplane.qd.cli.local_restore._restore", restore := AsyncMock())
+    monkeypatch.setattr("controlplane.qd.procedures.whole_restore.local._save_kept", stop := Mock())
+    monkeypatch.setattr("controlplane.qd.procedures.whole_restore.local_settings.LocalSettings.compare", AsyncMock())
+    monkeypatch.setattr("controlplane.qd.procedures.whole_restore.local._restore", restore := AsyncMock())
     (other := Path("before-restore-1")).mkdir()
     (own := cluster.root / other).mkdir()
     assert "add --force" in qd("snapshot", "restore", str(other), "--yes").stderr

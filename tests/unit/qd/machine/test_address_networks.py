@@ -13,9 +13,9 @@ from controlplane.base.errors import ConfigError
 from controlplane.client.etcd_client import Acknowledged
 from controlplane.diagnosis.published import READ_ALL, published_in
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
-from controlplane.qd.cli import address_checks
 from controlplane.qd.machine.address_watch import AddressWatch
 from controlplane.qd.machine.api_address import cannot_hold
+from controlplane.qd.procedures import address_checks
 from tests.unit.qd.machine.api_address_support import store_address
 
 

@@ -2,8 +2,8 @@
 
 from controlplane.kube.backups import VolumeBackup
 from controlplane.kube.volumes import LOCAL_PROVISIONER
-from controlplane.qd.cli.backup.choice import BackupChoice
-from controlplane.qd.cli.backup.namespaces import choose_backups
+from controlplane.qd.procedures.partial_restore.namespaces import choose_backups
+from controlplane.qd.procedures.volumes.choice import BackupChoice
 from controlplane.recovery.objects.undo import UndoRecord
 from controlplane.recovery.resources import contents_of
 from controlplane.recovery.snapshot_file import contents

@@ -5,8 +5,8 @@ import pytest
 from controlplane.base.errors import NotCoveredError
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
-from controlplane.qd.cli.backup.namespaces import find_deletions
-from controlplane.qd.cli.snapshot.source import parse_time_ms
+from controlplane.qd.procedures.partial_restore.namespaces import find_deletions
+from controlplane.qd.procedures.snapshots.source import parse_time_ms
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.object_store import open_objects

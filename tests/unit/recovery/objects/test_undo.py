@@ -198,7 +198,7 @@ def test_an_orphan_survives_the_removal_of_its_restored_owner(app):
 
 def test_a_restore_of_the_whole_store_prints_the_command_that_undoes_it(changed, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("controlplane.qd.cli.snapshot.way_back.default_folder", lambda: tmp_path)
+    monkeypatch.setattr("controlplane.qd.procedures.whole_restore.way_back.default_folder", lambda: tmp_path)
     monkeypatch.chdir(tmp_path)
     generate_key_file(tmp_path / "key")
     said = changed.qd("snapshot", "restore", str(changed.file), "--key-file", "key", "--yes")

@@ -16,9 +16,6 @@ from controlplane.base.security.pki import split_certificates
 from controlplane.client.restic.command import INSTALL_HINT, Restic
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
-from controlplane.qd.cli.backup.common import given_secret
-from controlplane.qd.cli.backup_location import warn_about_token
-from controlplane.qd.cli.snapshot.source import Source, snapshot_file
 from controlplane.qd.machine.admin import login_name
 from controlplane.qd.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
 from controlplane.qd.machine.founding import choose_settings, restore
@@ -28,7 +25,10 @@ from controlplane.qd.machine.saved_keys import KeyEvidence, choose_keys, keys_of
 from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import save_grants
+from controlplane.qd.procedures.backups.location import warn_about_token
+from controlplane.qd.procedures.backups.progress import given_secret
 from controlplane.qd.procedures.old_access import decide_for_snapshot
+from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.qd.terminal.common import err
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
@@ -76,8 +76,8 @@ async def restore_cluster(
     """
     check_source(source.url, folder, new_authority=new_authority)
     # These imports are slow.
-    from controlplane.qd.cli.snapshot.newest import newest_installation, settle_installation
     from controlplane.qd.machine.restore_steps import returning_bindings
+    from controlplane.qd.procedures.whole_restore.newest import newest_installation, settle_installation
     from controlplane.recovery.restore import RestoreChoices
 
     recovery, writer, present = VolumeRecovery(SystemRand().token(4).hex()), None, None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.qd.cli.snapshot.source import parse_time_ms
+from controlplane.qd.procedures.snapshots.source import parse_time_ms
 
 
 def test_a_time_with_a_zone_is_that_moment():

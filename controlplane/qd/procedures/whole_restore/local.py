@@ -32,7 +32,7 @@ from controlplane.recovery.bolt_file import is_bolt_file
 from controlplane.recovery.object_store import check_cluster
 
 if TYPE_CHECKING:
-    from controlplane.qd.cli.local_settings import LocalSettings
+    from controlplane.qd.procedures.whole_restore.local_settings import LocalSettings
     from controlplane.recovery.restore import RestoreChoices
 
 __all__ = ["restore_local"]
@@ -54,7 +54,7 @@ async def restore_local(
             raise ConfigError(f"{said} is not in {cluster.root}; to restore another cluster's data, add --force")
         force = True
     # These imports are slow.
-    from controlplane.qd.cli.local_settings import LocalSettings
+    from controlplane.qd.procedures.whole_restore.local_settings import LocalSettings
     from controlplane.recovery.restore import RestoreChoices
 
     refuse_plain_archive(cluster.spec)

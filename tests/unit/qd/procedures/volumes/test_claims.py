@@ -12,7 +12,7 @@ from controlplane.client import AlreadyExistsError, NotFoundError, UnavailableEr
 from controlplane.client.inprocess import InProcessClient
 from controlplane.kube.backups import VolumeBackup
 from controlplane.kube.encoding.messages import as_unstructured
-from controlplane.qd.cli.backup import claims
+from controlplane.qd.procedures.volumes import claims
 from tests.unit.api.support import Cluster
 
 BACKUP = VolumeBackup(capacity="1Mi", storage_class="local", reclaim_policy="Delete")

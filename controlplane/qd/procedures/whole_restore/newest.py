@@ -9,7 +9,7 @@ from pathlib import Path
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.backups import BackupSettings
-from controlplane.qd.cli.snapshot.source import Source
+from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.terminal.common import err
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.carry_over import for_new_cluster
