@@ -6,6 +6,8 @@ cluster. ``flags`` translates kube-apiserver's flags, ``plugins`` has the admiss
 for, and ``first_objects`` creates what a new kube-apiserver has. ``lifetime`` ends both programs with the test.
 ``standalone`` does envtest's part for other languages.
 
+The package is no part of ``qd`` or ``testing``, because the scripts that users have saved name its modules.
+
 Every test package starts both programs, so ``etcd``, ``lifetime`` and this file import as little as possible,
 and ``quick_start`` shortens the imports of ``apiserver``.
 """

@@ -1,23 +1,14 @@
-"""The ``quarterdeck`` command, short form ``qd``, for people and scripts.
+"""The commands of ``qd``: their options, help and output. Long sequences of steps are in ``qd.procedures``.
 
-It accesses a cluster only through ``controlplane.client``, and the processes of this machine only through
-``controlplane.local``. The result goes to standard output and can be piped. Progress and messages go to standard error.
+The result goes to standard output and can be piped. Progress and messages go to standard error. ``terminal.options``
+has the conventions of all commands, and ``docs/reference/exit-codes.md`` their exit codes.
 
-``options`` has the conventions of all commands, and ``docs/reference/exit-codes.md`` their exit codes.
+Start with ``main``, which lists each command with its module. The other modules are no commands:
 
-Start with ``main``, which lists the commands. Most commands have a module or a package with their name. ``common`` has
-the settings and the error handling that all of them share.
-
-The other modules support the commands:
-
-- Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``,
-  ``restore_choices``, ``empty_values``.
-- The options before the sub-command: ``global_options`` reads them, ``global_rules`` has each command's rules,
-  and ``global_check`` applies these. ``kubeconfig`` finds the cluster if nothing else names one, and otherwise
-  ``kubeconfig_check`` compares the two.
-- Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
-- Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``local_settings``, ``rejoin``.
-- Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),
-  ``address_checks`` (``qd address``), ``prometheus_config`` (``qd prometheus``),
-  ``certs_revoke``, ``certs_roles`` and ``certs_rotate`` (``qd certs``).
+- Starting: ``lazy`` imports a command when it is used, and ``hidden_arguments`` hides secrets from ``ps``.
+- The options before the sub-command: ``global_options`` reads them, ``global_rules`` has each command's rules, and
+  ``global_check`` applies these. ``kubeconfig_check`` compares ``KUBECONFIG`` with the chosen cluster.
+- Options that commands share: ``recovery_options`` and ``store_options``.
+- Output: ``objects`` (``qd get``), ``deletion_notice`` (``qd delete``), ``live_status`` (``qd status --watch``),
+  ``bundle`` (``qd doctor``) and ``prometheus_config`` (``qd prometheus``).
 """

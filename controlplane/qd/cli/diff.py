@@ -15,8 +15,9 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.formats.text import printable
 from controlplane.client import ApiError, UnavailableError
 from controlplane.qd.cli.global_options import given_namespace
+from controlplane.qd.cli.recovery_options import encryption_option, source_options
 from controlplane.qd.procedures.save_snapshot import save_snapshot
-from controlplane.qd.procedures.snapshots.source import Source, encryption_option, snapshot_file, source_options
+from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.qd.terminal.common import (
     EXIT_REFUSED,
     EXIT_USAGE,

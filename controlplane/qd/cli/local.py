@@ -1,5 +1,4 @@
-"""``qd local`` manages a whole cluster on this machine, such as the one that ``make cluster`` starts. The module
-``bring_up`` starts the cluster, and ``local_restore`` restores it."""
+"""``qd local`` manages a whole cluster on this machine, such as the one that ``make cluster`` starts."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.qd.cli.restore_choices import choice_options
+from controlplane.qd.cli.recovery_options import choice_options, old_access_option
 from controlplane.qd.local_cluster import etcdctl, hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
@@ -26,7 +25,7 @@ from controlplane.qd.local_cluster.losses import refuse_founding
 from controlplane.qd.local_cluster.spec import ARCHIVE, HOSTS, RUNTIMES, STORE_VARIABLE, STORES
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.bring_up import bring_up
-from controlplane.qd.procedures.old_access import decide_for_local, old_access_option
+from controlplane.qd.procedures.old_access import decide_for_local
 from controlplane.qd.procedures.waiting import POLL_S
 from controlplane.qd.procedures.whole_restore.local import restore_local
 from controlplane.qd.terminal.common import CliSettings, coroutine, err, settings_of

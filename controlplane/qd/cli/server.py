@@ -24,7 +24,7 @@ from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.local.processes import ProcessError
 from controlplane.qd.cli.global_options import is_typed
-from controlplane.qd.cli.restore_choices import choice_options
+from controlplane.qd.cli.recovery_options import choice_options
 from controlplane.qd.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
 from controlplane.qd.doctor.checkup import warn_about_machine
 from controlplane.qd.local_cluster.cluster import LocalCluster
@@ -89,7 +89,6 @@ __all__ = [
     "log_what_matters",
     "machine_options",
     "read_machine_settings",
-    "restore_cluster",
     "run",
     "server",
     "take_store_options",

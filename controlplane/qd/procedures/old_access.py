@@ -1,4 +1,4 @@
-"""The option ``--old-access``, and the reviews that commands make before they serve the data of an earlier release.
+"""The reviews that commands make before they serve the data of an earlier release.
 
 ``controlplane.qd.old_access`` does the work. It loads the whole API, so each function imports it only when it needs it.
 """
@@ -9,8 +9,6 @@ import asyncio
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-
-import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.pki import Pki
@@ -29,16 +27,8 @@ __all__ = [
     "decide_for_snapshot",
     "fail_unless_granted",
     "local_encryption",
-    "old_access_option",
     "review_file",
 ]
-
-old_access_option = click.option(
-    "--old-access",
-    type=click.Choice(OldAccess, case_sensitive=False),
-    help="If users or applications rely on security holes of an earlier release: grant all of them their access "
-    "explicitly, or end it.",
-)
 
 
 def review_file(snapshot: Path, pki: Pki, *, local_folder: Path | None, encryption: Path | None) -> list[Reliance]:

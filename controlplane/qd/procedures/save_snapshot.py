@@ -1,4 +1,4 @@
-"""Saves a snapshot of the whole state of a running cluster, as a file or in a repository of backups."""
+"""Saves a snapshot of the whole state of a running cluster as a plain file."""
 
 from __future__ import annotations
 

@@ -12,10 +12,10 @@ import pytest
 from controlplane.base.errors import ConfigError
 from controlplane.kube.backups import BackupSettings
 from controlplane.local.pki import Pki
-from controlplane.qd.cli.backup.enable import _take_place
 from controlplane.qd.machine.backups import ClusterKeys, save_keys, save_keys_in
 from controlplane.qd.machine.settings import MachineSettings
 from controlplane.qd.old_access.decision import OldAccess
+from controlplane.qd.procedures.backups.enable import _take_place
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.first_machine import restore_cluster
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file

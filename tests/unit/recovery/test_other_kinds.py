@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.qd.cli.snapshot.export import export
-from controlplane.qd.cli.snapshot.import_ import _read
+from controlplane.qd.procedures.partial_restore.from_manifests import _read
 from controlplane.recovery.resources import Contents, contents_of, differences
 from tests.unit.recovery.other_kinds_support import SECRET, other
 from tests.unit.recovery.resources_support import config, file_of, stored, team

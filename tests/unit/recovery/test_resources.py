@@ -13,7 +13,7 @@ from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 from controlplane.qd.cli.diff import diff
 from controlplane.qd.cli.snapshot.export import export
-from controlplane.qd.cli.snapshot.import_ import _read
+from controlplane.qd.procedures.partial_restore.from_manifests import _read
 from controlplane.recovery.resources import (
     LAST_APPLIED,
     Contents,

@@ -1,12 +1,7 @@
 """``qd backup`` sets up backups of the whole cluster with its volumes, shows them, and restores parts of them.
 
-The commands only write settings, requests and orders (``kube.backups``), and follow the reports. Replicas and agents do
-the work. ``common`` has what the commands share, and ``orders`` gives and follows restore orders.
-
-Start with ``enable``. ``show`` has ``list`` and ``status``, and ``move`` restores the volumes of a lost machine
-elsewhere. ``restore`` uses ``namespaces`` to read the objects of a namespace from a backup, ``choice`` to choose the
-backups of its claims, and ``claims`` for their files. ``undoable`` records what it replaces, for ``undo`` and
-``volume_undo``. ``accept`` ends the report of a loss, and ``adopt`` takes over the backups of another cluster.
+``procedures.backups``, ``procedures.volumes`` and ``procedures.partial_restore`` do the work. This module lists the
+module of each sub-command.
 """
 
 from __future__ import annotations

@@ -1,66 +1,27 @@
-"""``qd backup restore`` restores a namespace or a claim in the running cluster.
-
-Claims precede the workloads, each with a restore order. So no controller creates an empty claim in place of a missing
-one, and no pod starts before its files are complete. Nothing is changed unless every local claim has a backup or a
-retained volume.
-"""
+"""``qd backup restore`` restores a namespace or a claim in the running cluster."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from functools import partial
+import shlex
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError
-from controlplane.client.backup_objects import CLAIMS, list_backups, list_local_volumes
-from controlplane.client.storage_objects import read
-from controlplane.kube.backups import RESTORED, VolumeBackup, moment_text, order_of
+from controlplane.kube.backups import moment_text
 from controlplane.kube.names import check_name_label, check_name_subdomain
-from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
+from controlplane.qd.cli.recovery_options import encryption_option, old_access_option
 from controlplane.qd.old_access.decision import OldAccess
-from controlplane.qd.old_access.saved_objects import settle_namespace
-from controlplane.qd.procedures.backups.progress import current_status
-from controlplane.qd.procedures.old_access import old_access_option
-from controlplane.qd.procedures.partial_restore.namespaces import (
-    choose_backups,
-    find_deletions,
-    open_history,
-    read_namespace,
-)
-from controlplane.qd.procedures.partial_restore.undoable import begin_record, confirm_replacements, fail_for, undoable
-from controlplane.qd.procedures.snapshots.source import encryption_option, parse_time_ms
-from controlplane.qd.procedures.volumes.choice import AmbiguousRestoreError, BackupChoice, command_for
-from controlplane.qd.procedures.volumes.claims import ClaimRestore, claim_for, order_claims, plan_claims
-from controlplane.qd.procedures.volumes.orders import follow_orders, wait_until_detached
-from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.procedures.partial_restore.from_backups import restore_from_backups
+from controlplane.qd.procedures.snapshots.source import parse_time_ms
+from controlplane.qd.procedures.volumes.choice import AmbiguousRestoreError, Choice
+from controlplane.qd.terminal.common import coroutine, settings_of
 from controlplane.qd.terminal.options import destructive_options, offer_namespaces
-from controlplane.recovery.objects.history import ClusterHistory
-from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live, plan_namespace, volume_id
-from controlplane.recovery.objects.selection import CLAIM, follows_claims
-from controlplane.recovery.objects.undo import UndoRecord
-from controlplane.recovery.resources import Contents, ObjectId
 
 __all__ = ["restore"]
-
-
-@dataclass(slots=True)
-class _Restore:
-    """The plan of the command.
-
-    Attributes:
-        ordered: the volumes that have got their order from an earlier run of this restore.
-        deletions: lines about the objects that were deleted before the restored state.
-    """
-
-    record: UndoRecord
-    objects: ObjectPlan = field(default_factory=ObjectPlan)
-    claims: list[ClaimRestore] = field(default_factory=list)
-    ordered: list[str] = field(default_factory=list)
-    deletions: list[str] = field(default_factory=list)
 
 
 @click.command()
@@ -108,113 +69,34 @@ async def restore(
     if new_name is not None and (check_name_subdomain if claim else check_name_label)(new_name):
         raise ConfigError(f"--as {new_name!r}: must be a name of lower-case letters, digits and '-'")
     time_ms = None if to_time is None else parse_time_ms(to_time)
-    settle = partial(
-        settle_namespace,
-        namespace=namespace,
-        choice=old_access,
-        say=err.print,
-        local_folder=settings_of(context).local_folder(),
-    )
-    async with settings_of(context).connected() as client:
-        backups = await list_backups(client, (await current_status(client)).plan.place_id)
-        target = namespace if claim else new_name or namespace
-        request = "" if claim else " ".join((f"restore {namespace} {time_ms}", *sorted(volumes)))
-        plan = _Restore(await begin_record(client, target, request, no_undo=no_undo))
-        is_continued = bool(plan.record.state_ms)
-        choice = BackupChoice(backups, time_ms, volumes)
-        try:
-            if claim:
-                await _plan_claim(client, plan, claim, new_name or claim, choice)
-            else:
-                history = await open_history(settings_of(context), client, encryption_provider_config)
-                await _plan_namespace(client, plan, history, namespace, choice, settle)
-        except AmbiguousRestoreError as error:
-            commands = "".join(f"\n  {command_for(context, one)}" for one in error.choices)
-            raise ConfigError(f"{error}\nchoose with one of these commands:{commands}") from error
-        for line in (*(() if claim else plan.objects.lines()), *plan.claims, *plan.deletions):
-            click.echo(str(line))
-        if not (plan.objects.changes or plan.claims or is_continued):
-            click.echo(f"nothing to change: the namespace {target} has that state")
-            if plan.deletions and time_ms is None:
-                fail("nothing was restored, because the newest backup includes the deletions; give --to-time")
-        elif not dry_run:
-            plan.record = replace(plan.record, has_volumes=any(one.volume is not None for one in plan.claims))
-            if not yes:
-                confirm_replacements(plan.objects, has_volumes=plan.record.has_volumes)
-            await _carry_out(client, plan, is_alone=bool(claim), no_undo=no_undo)
-        fail_for(plan.objects.problems)
+    try:
+        await restore_from_backups(
+            settings_of(context), namespace, claim, new_name=new_name, time_ms=time_ms, volumes=volumes,
+            encryption_config=encryption_provider_config, old_access=old_access, dry_run=dry_run, yes=yes,
+            no_undo=no_undo,
+        )  # fmt: skip
+    except AmbiguousRestoreError as error:
+        commands = "".join(f"\n  {_command_for(context, one)}" for one in error.choices)
+        raise ConfigError(f"{error}\nchoose with one of these commands:{commands}") from error
 
 
-async def _plan_claim(client: Client, plan: _Restore, claim: str, name: str, choice: BackupChoice) -> None:
-    namespace = plan.record.namespace
-    backup = choice.for_claim(f"{namespace}/{claim}", await list_local_volumes(client), is_copy=name != claim)
-    plan.claims = await plan_claims(client, [(backup, claim_for(backup, namespace, name))])
-    plan.objects.steps += [  # so that an undo removes them
-        ObjectStep(ObjectId(CLAIM, namespace, one.claim.metadata.name), CLAIMS, one.claim)
-        for one in plan.claims
-        if one.volume is None
-    ]
+def _command_for(context: click.Context, choice: Choice) -> str:
+    """Return the user's command line with the options of a choice. It keeps the options that chose the cluster."""
+    time = None if choice.time_ms is None else moment_text(choice.time_ms)
+    return shlex.join(_words(context, {"volumes": choice.volumes, "to_time": time}))
 
 
-async def _plan_namespace(
-    client: Client,
-    plan: _Restore,
-    history: ClusterHistory,
-    namespace: str,
-    choice: BackupChoice,
-    settle: Callable[[Contents], None],
-) -> None:
-    record, time_ms, backups = plan.record, choice.time_ms, choice.backups
-    state = await asyncio.to_thread(read_namespace, history, namespace, record.state_ms or time_ms, backups)
-    click.echo(f"objects of {namespace}: revision {state.revision}, {moment_text(state.time_ms)}")
-    settle(state.contents)
-    files = await choose_backups(client, state.contents, namespace, record, choice)
-    plan.objects = await plan_namespace(
-        client, state.contents, namespace, now_ms=record.time_ms, target=record.namespace, with_files=files
-    )
-    wanted = [
-        (files[step.which.name], read(plan.objects.wanted(step, None), PersistentVolumeClaim))
-        for step in plan.objects.steps
-        if step.which.kind == CLAIM and step.which.name in files
-    ]
-    await _plan_files(client, plan, wanted)
-    retained = {step.which.name: step.volume for step in plan.objects.steps if step.volume}
-    plan.record = replace(record, state_ms=state.time_ms, retained=record.retained | retained)
-    creates = (step.which.kind for step in plan.objects.steps if step.action == "create")
-    is_empty = set(creates) <= {"Namespace", "ServiceAccount"}
-    if not record.state_ms and (not plan.objects.changes or (is_empty and time_ms is None)):
-        plan.deletions = await asyncio.to_thread(find_deletions, history, namespace, state, backups)
-
-
-async def _plan_files(
-    client: Client, plan: _Restore, wanted: Sequence[tuple[VolumeBackup, PersistentVolumeClaim]]
-) -> None:
-    """Plan the orders. A continued restore leaves alone the claims that it has served, which may have new writes."""
-    served, remaining = set(), []
-    for volume in await list_local_volumes(client) if plan.record.state_ms else ():
-        order = order_of(volume) or order_of(volume, RESTORED)
-        if order is not None and order.id == plan.record.id and not order.error:
-            served.add(volume.metadata.name)
-    for backup, claim in wanted:
-        live = await find_live(client, ObjectId(CLAIM, claim.metadata.namespace, claim.metadata.name), CLAIMS)
-        if live is not None and (name := volume_id(live).name) in served:
-            click.echo(f"keep the files of claim {claim.metadata.name}: the earlier run has ordered their restore")
-            plan.ordered.append(name)
-        else:
-            remaining.append((backup, claim))
-    plan.claims = await plan_claims(client, remaining)
-
-
-async def _carry_out(client: Client, plan: _Restore, *, is_alone: bool, no_undo: bool) -> None:
-    steps = [] if is_alone else plan.objects.steps
-    # Limits that are reset come early, although their kind follows the claims.
-    split = max((number + 1 for number, step in enumerate(steps) if not follows_claims(step.which)), default=0)
-    async with undoable(client, plan.objects, plan.record, no_undo=no_undo) as writer:
-        if plan.claims:
-            await writer.stop_other_versions()
-        await writer.write(steps[:split])
-        volumes = [*plan.ordered, *await order_claims(client, plan.claims, plan.record.id, is_alone=is_alone)]
-        await wait_until_detached(client, volumes)
-        await writer.write(steps[split:])
-        await writer.wait()
-        await follow_orders(client, volumes, plan.record.id)
+def _words(context: click.Context, changes: Mapping[str, Any]) -> list[str]:
+    words = [*_words(context.parent, {}), str(context.info_name)] if context.parent else ["qd"]
+    typed = {
+        name: value
+        for name, value in context.params.items()
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    }
+    for option in context.command.params:
+        value, flag = {**typed, **changes}.get(str(option.name)), max(option.opts, key=len)
+        if value is True:
+            words.append(flag)
+        elif value:
+            words += [word for one in (value if option.multiple else [value]) for word in (flag, str(one))]
+    return words

@@ -1,10 +1,7 @@
 """``qd snapshot`` saves the state of a running cluster, manages backups, and restores a state.
 
 Each sub-command has its own module, which is imported when it is used. This module only lists them.
-
-Start with ``save`` and ``restore``. The sub-commands share ``place``, which finds the backups and their keys, and
-``source``, which provides the snapshot that a command reads. ``way_back`` and ``undoable`` keep what a restore
-replaces. ``newest`` finds the installation for empty machines.
+``procedures.snapshots``, ``procedures.whole_restore`` and ``procedures.partial_restore`` do the work.
 """
 
 from __future__ import annotations

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
+from controlplane.qd.cli.recovery_options import KEY_OPTION, encryption_option
 from controlplane.qd.old_access.decision import describe
 from controlplane.qd.procedures.old_access import review_file
-from controlplane.qd.procedures.snapshots.place import KEY_OPTION, local_place, scratch_folder
-from controlplane.qd.procedures.snapshots.source import encryption_option
+from controlplane.qd.procedures.snapshots.place import local_place, scratch_folder
 from controlplane.qd.terminal.common import coroutine, err, settings_of
 from controlplane.qd.terminal.options import output_option
 from controlplane.qd.terminal.tables import table

@@ -11,7 +11,8 @@ import click
 
 from controlplane.api.columns import age
 from controlplane.base.errors import CorruptStateError
-from controlplane.qd.procedures.snapshots.place import CLUSTER_OPTION, local_place, open_repository
+from controlplane.qd.cli.recovery_options import CLUSTER_OPTION
+from controlplane.qd.procedures.snapshots.place import local_place, open_repository
 from controlplane.qd.terminal.common import coroutine, fail, settings_of
 from controlplane.qd.terminal.options import output_option
 from controlplane.qd.terminal.tables import table

@@ -8,25 +8,11 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.client import EtcdClient
-from controlplane.qd.procedures.save_snapshot import save_snapshot
-from controlplane.qd.procedures.snapshots.place import is_repository, keys_of, local_place, scratch_folder
-from controlplane.qd.terminal.common import (
-    EXIT_REFUSED,
-    EXIT_UNREACHABLE,
-    CliSettings,
-    coroutine,
-    err,
-    fail,
-    settings_of,
-)
-from controlplane.recovery import encryption
-from controlplane.recovery.backups import FOUNDING_KEY, name_in
+from controlplane.qd.procedures.snapshots.place import is_repository, keys_of, local_place
+from controlplane.qd.procedures.snapshots.save import save_among_others, save_as_file
+from controlplane.qd.terminal.common import EXIT_REFUSED, EXIT_UNREACHABLE, coroutine, err, fail, settings_of
 from controlplane.recovery.config import require_local
-from controlplane.recovery.names import ClusterName
-from controlplane.recovery.object_store import is_url, open_objects
-from controlplane.recovery.repository import BackupKeys, Repository
-from controlplane.recovery.snapshot_file import describe_file
+from controlplane.recovery.object_store import is_url
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -58,7 +44,7 @@ async def save(
     began = time.monotonic()
     try:
         if path is None or is_repository(location):
-            revision, size, where = await _save_among_others(settings, location, keys)
+            revision, size, where = await save_among_others(settings, location, keys)
         else:
             revision, size, where = await save_as_file(settings, Path(location), keys)
     except StatusError as error:
@@ -67,35 +53,3 @@ async def save(
     sealed = ", encrypted" if keys.recipients else ""
     err.print(f"saved revision {revision}, {size} bytes{sealed}, in {time.monotonic() - began:.2f} s; verified")
     click.echo(where)
-
-
-async def save_as_file(settings: CliSettings, path: Path, keys: BackupKeys) -> tuple[int, int, str]:
-    if not keys.recipients:
-        return *(await save_snapshot(settings, path)), str(path)
-    objects = open_objects(str(path.parent))
-    with scratch_folder() as scratch:
-        plain = scratch / "plain.qdsnap"
-        revision, _ = await save_snapshot(settings, plain)
-        with objects.writing(path.name) as target, plain.open("rb") as source:
-            encryption.encrypt(source, target, keys.recipients)
-    return revision, path.stat().st_size, str(path)
-
-
-async def _save_among_others(settings: CliSettings, location: str, keys: BackupKeys) -> tuple[int, int, str]:
-    with scratch_folder() as scratch:
-        plain = scratch / "plain.qdsnap"
-        await save_snapshot(settings, plain)
-        info, state_hash = describe_file(plain)
-        cluster = await _name_of(settings, info.header.cluster_id)
-        repository = Repository(open_objects(location, scratch=scratch), cluster, keys)
-        name, manifest = repository.publish(plain, info, state_hash, saved_by="qd")
-    return manifest.revision, manifest.file_bytes, repository.locate(name)
-
-
-async def _name_of(settings: CliSettings, cluster_id: int) -> ClusterName:
-    """Return the name of the folder that the replicas use for their own backups. Raises ApiError if no replica
-    answers.
-    """
-    async with EtcdClient(settings.resolve_endpoints(), credentials=settings.credentials()) as client:
-        found = await client.get(FOUNDING_KEY)
-    return (name_in(found.value, cluster_id) if found is not None else None) or ClusterName(cluster_id)

@@ -9,14 +9,8 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.procedures.snapshots.place import (
-    CLUSTER_OPTION,
-    KEY_OPTION,
-    is_repository,
-    keys_of,
-    open_repository,
-    scratch_folder,
-)
+from controlplane.qd.cli.recovery_options import CLUSTER_OPTION, KEY_OPTION
+from controlplane.qd.procedures.snapshots.place import is_repository, keys_of, open_repository, scratch_folder
 from controlplane.qd.terminal.common import coroutine, err, fail
 from controlplane.qd.terminal.options import output_option
 from controlplane.recovery.backup_check import audit

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import sys
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
+import click
+
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import QuarterdeckError
+from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import read_settings, read_status, write_settings
 from controlplane.kube.backups import SUSPENDED, BackupSettings
@@ -19,13 +23,37 @@ from controlplane.qd.machine.backups import ClusterKeys, save_keys_in
 from controlplane.qd.machine.settings import MachineSettings, default_folder
 from controlplane.qd.terminal.common import Client, CliSettings, err, find_folder
 from controlplane.recovery.bucket import TOKEN
+from controlplane.recovery.encryption import identities_in, identity_text, parse_identity
 from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.succession import successor_settings
 
-__all__ = ["cluster_id_of", "resume_backups", "save_cluster_keys", "say_backups_are_off", "warn_about_token"]
+__all__ = [
+    "SECRET_VARIABLE",
+    "cluster_id_of",
+    "given_secret",
+    "resume_backups",
+    "save_cluster_keys",
+    "say_backups_are_off",
+    "warn_about_token",
+]
 
+SECRET_VARIABLE: Final = "QUARTERDECK_BACKUP_KEY"  # noqa: S105 - the name of a variable
 _STATUS_MS: Final = 10_000
 _FIRST_BACKUP_S: Final = 30
+
+
+def given_secret(key_file: Path | None, place: str) -> str:
+    """Return the secret of a place: from the file, the environment or the terminal. Raises ConfigError."""
+    if key_file is not None:
+        return identity_text(identities_in(key_file)[0])
+    if not (text := os.environ.get(SECRET_VARIABLE, "")):
+        if not sys.stdin.isatty():
+            raise ConfigError(
+                f"{place} has encrypted backups: give the secret that `qd backup enable` printed, with --key-file FILE "
+                f"or in {SECRET_VARIABLE}"
+            )
+        text = click.prompt(f"Secret of {place}", hide_input=True, err=True)
+    return identity_text(parse_identity(text))
 
 
 def warn_about_token(settings: BackupSettings) -> None:

@@ -16,7 +16,7 @@ from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import moment_text
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
-from controlplane.qd.terminal.common import Client, err, fail, settings_of
+from controlplane.qd.terminal.common import Client, CliSettings, err, fail
 from controlplane.qd.terminal.options import confirm, context_note
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live
 from controlplane.recovery.objects.undo import (
@@ -83,10 +83,9 @@ def fail_for(problems: list[str]) -> None:
         fail("not everything is back:\n" + "\n".join(f"  {one}" for one in problems))
 
 
-def print_undo(command: str) -> None:
+def print_undo(cli: CliSettings, command: str) -> None:
     """Print an undo command with the options that chose the cluster, so that it does not reach another one."""
-    qd = settings_of(click.get_current_context()).command_line()
-    click.echo(f"to undo this{context_note()}: {qd} {command}", err=True)
+    click.echo(f"to undo this{context_note()}: {cli.command_line()} {command}", err=True)
 
 
 def _print_step(step: ObjectStep) -> None:
@@ -96,6 +95,7 @@ def _print_step(step: ObjectStep) -> None:
 
 @asynccontextmanager
 async def undoable(
+    cli: CliSettings,
     client: Client,
     plan: ObjectPlan,
     record: UndoRecord,
@@ -128,4 +128,4 @@ async def undoable(
             await complete_record(client, record)
     finally:
         if not no_undo:
-            print_undo(f"backup undo -n {record.namespace} --id {record.id}")
+            print_undo(cli, f"backup undo -n {record.namespace} --id {record.id}")

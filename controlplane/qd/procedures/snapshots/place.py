@@ -1,5 +1,4 @@
-"""Common parts of the ``qd snapshot`` sub-commands: the default location of backups, the choice of the cluster, and
-keys."""
+"""Finds the backups that a command reads or writes: their default location, their cluster, and their keys."""
 
 from __future__ import annotations
 
@@ -8,8 +7,6 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-
-import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.qd.local_cluster.cluster import LocalCluster
@@ -20,18 +17,6 @@ from controlplane.recovery.lineage import backup_periods
 from controlplane.recovery.object_store import is_url, open_objects
 from controlplane.recovery.point_in_time import choose_cluster
 from controlplane.recovery.repository import BackupKeys, Repository
-
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-
-KEY_OPTION = click.option(
-    "--key-file",
-    type=_FILE,
-    envvar="QUARTERDECK_KEY_FILE",
-    help="Secret key for encrypted backups (qd snapshot keygen).",
-)
-CLUSTER_OPTION = click.option(
-    "--cluster", metavar="ID", help="Cluster id, if several clusters have backups there. Default: the newest backup."
-)
 
 
 def local_place(settings: CliSettings) -> str:

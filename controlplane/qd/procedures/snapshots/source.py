@@ -7,14 +7,11 @@ import asyncio
 import re
 import shlex
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
-
-import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.qd.terminal.common import err
@@ -44,37 +41,6 @@ class Source:
         )
         said = [word for name, value in options if value is not None for word in (name, str(value))]
         return shlex.join([self.url, *said])
-
-
-#: The option for commands that read the objects in a snapshot.
-encryption_option = click.option(
-    "--encryption-provider-config",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Encryption configuration of the replicas, to decrypt objects that they store encrypted.",
-)
-
-
-def source_options[F: Callable[..., Any]](function: F) -> F:
-    """Add the options that select and decrypt a state in a repository."""
-    for option in (
-        click.option(
-            "--cluster",
-            metavar="ID",
-            help="Cluster id, if several clusters have backups there. Default: the newest backup.",
-        ),
-        click.option(
-            "--key-file",
-            type=click.Path(dir_okay=False, path_type=Path),
-            envvar="QUARTERDECK_KEY_FILE",
-            help="Secret key for encrypted backups.",
-        ),
-        click.option("--to-time", metavar="TIME", help="The state at this time: 2026-01-31T12:00:00Z, or local time."),
-        click.option(
-            "--to-revision", type=click.IntRange(1), help="The state at this revision, from the archived log."
-        ),
-    ):
-        function = option(function)
-    return function
 
 
 def parse_time_ms(text: str) -> int:

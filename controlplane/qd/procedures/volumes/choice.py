@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
-
-import click
-from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError
 from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, moment_text, size_text
 from controlplane.kube.volume_lineage import earlier_volumes, has_restored_files
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 
-__all__ = ["AmbiguousRestoreError", "BackupChoice", "Choice", "command_for", "newest_backup"]
+__all__ = ["AmbiguousRestoreError", "BackupChoice", "Choice", "newest_backup"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,25 +180,3 @@ def _first_of_each_snapshot(backups: Iterable[VolumeBackup]) -> list[VolumeBacku
     for backup in backups:
         first.setdefault(backup.snapshot, backup)
     return list(first.values())
-
-
-def command_for(context: click.Context, choice: Choice) -> str:
-    """Return the user's command line with the options of a choice. It keeps the options that chose the cluster."""
-    time = None if choice.time_ms is None else moment_text(choice.time_ms)
-    return shlex.join(_words(context, {"volumes": choice.volumes, "to_time": time}))
-
-
-def _words(context: click.Context, changes: Mapping[str, Any]) -> list[str]:
-    words = [*_words(context.parent, {}), str(context.info_name)] if context.parent else ["qd"]
-    typed = {
-        name: value
-        for name, value in context.params.items()
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-    }
-    for option in context.command.params:
-        value, flag = {**typed, **changes}.get(str(option.name)), max(option.opts, key=len)
-        if value is True:
-            words.append(flag)
-        elif value:
-            words += [word for one in (value if option.multiple else [value]) for word in (flag, str(one))]
-    return words

@@ -1,4 +1,4 @@
-"""``qd server --restore`` creates the first machine of a cluster from backups, and says what it has restored."""
+"""Creates the first machine of a cluster from backups, and says what it has restored."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ from controlplane.qd.machine.saved_keys import KeyEvidence, choose_keys, keys_of
 from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import save_grants
-from controlplane.qd.procedures.backups.location import warn_about_token
-from controlplane.qd.procedures.backups.progress import given_secret
+from controlplane.qd.procedures.backups.location import given_secret, warn_about_token
 from controlplane.qd.procedures.old_access import decide_for_snapshot
 from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.qd.terminal.common import err

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from controlplane.base.errors import Code, QuarterdeckError
 from controlplane.client import ApiError
-from controlplane.qd.cli.snapshot.save import save_as_file
 from controlplane.qd.machine.settings import default_folder
 from controlplane.qd.procedures.partial_restore.undoable import print_undo
 from controlplane.qd.procedures.snapshots.place import keys_of
+from controlplane.qd.procedures.snapshots.save import save_as_file
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.terminal.common import CliSettings, fail, find_folder
 from controlplane.recovery.repository import BackupKeys
@@ -49,4 +49,4 @@ async def state_saved(
         yield
     finally:
         more = shlex.join([*["--force"] * force, *options])
-        print_undo(f"snapshot restore {Source(str(path), key_file=key_file).words()} {more}".rstrip())
+        print_undo(settings, f"snapshot restore {Source(str(path), key_file=key_file).words()} {more}".rstrip())

@@ -157,7 +157,7 @@ def with_backups(patch: pytest.MonkeyPatch) -> None:
     names = ("shop", "decoy")
     volumes = [PersistentVolume(spec={"claimRef": {"namespace": name, "name": "a"}}) for name in names]
     patch.setattr("controlplane.qd.procedures.backups.progress.read_status", returning(BackupStatus.of({})))
-    patch.setattr("controlplane.qd.cli.backup.restore.list_backups", returning([]))
+    patch.setattr("controlplane.qd.procedures.partial_restore.from_backups.list_backups", returning([]))
     patch.setattr("controlplane.qd.cli.backup.show.list_objects", returning([]))
     patch.setattr("controlplane.qd.cli.backup.show.list_local_volumes", returning(volumes))
     patch.setattr(

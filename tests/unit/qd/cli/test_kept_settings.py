@@ -101,7 +101,9 @@ def test_the_settings_of_backups_are_not_written_over_newer_ones(rig: Rig, read:
 def test_enabling_backups_again_changes_only_the_named_rule(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: ``--keep daily=30`` ended the other rules, and so deleted the backups of the last hours."""
     for name, value in (("cluster_id_of", 1), ("_prepare_repository", ""), ("_confirm", None)):
-        monkeypatch.setattr(import_module("controlplane.qd.cli.backup.enable"), name, AsyncMock(return_value=value))
+        monkeypatch.setattr(
+            import_module("controlplane.qd.procedures.backups.enable"), name, AsyncMock(return_value=value)
+        )
     monkeypatch.setattr(CliSettings, "report", AsyncMock())
     rig.ok("backup", "enable", "place", "--keep", "last=3,hourly=5", "--every", "2h")
     rig.ok("backup", "enable", "place", "--keep", "daily=30")

@@ -101,7 +101,7 @@ def test_questions_dry_runs_and_undo_name_the_context_in_use(
         context.obj.resolve_endpoints()
         for dry_run in (True, False):
             may_proceed("remove r1", dry_run=dry_run, yes=False, in_scripts=True)
-        print_undo("backup undo")
+        print_undo(context.obj, "backup undo")
     out, err = capsys.readouterr()
     assert ["context quarterdeck" in line for line in (out + err).splitlines()] == [False, True, True, True]
     assert f"{Path.cwd()}/kube/config qd backup undo" in err

@@ -18,13 +18,13 @@ from controlplane.kube.kinds import info_of
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.local.pki import Pki
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume
-from controlplane.qd.cli.server import restore_cluster
 from controlplane.qd.machine import backups
 from controlplane.qd.machine.cluster_settings import ClusterSettings
 from controlplane.qd.machine.restored import VolumeRecovery, plan_recovery
 from controlplane.qd.machine.running import replica_argv
 from controlplane.qd.machine.settings import MachineSettings, backups_of, pki_of
 from controlplane.qd.procedures.snapshots.source import Source
+from controlplane.qd.procedures.whole_restore.first_machine import restore_cluster
 from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.point_in_time import materialize
 from controlplane.recovery.repository import Repository

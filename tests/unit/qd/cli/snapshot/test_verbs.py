@@ -51,7 +51,7 @@ def live(life: Life, monkeypatch: pytest.MonkeyPatch) -> Life:
     async def name(settings: CliSettings, cluster_id: int) -> ClusterName:
         return ClusterName(cluster_id)
 
-    command = importlib.import_module("controlplane.qd.cli.snapshot.save")
+    command = importlib.import_module("controlplane.qd.procedures.snapshots.save")
     monkeypatch.setattr(command, "save_snapshot", give)
     monkeypatch.setattr(command, "_name_of", name)
     return life
@@ -125,7 +125,7 @@ def test_who_is_refused_a_snapshot_is_not_told_that_nobody_answered(
     async def refuse(settings: CliSettings, path: Path) -> tuple[int, int]:
         raise StatusError(code, "because")
 
-    monkeypatch.setattr(importlib.import_module("controlplane.qd.cli.snapshot.save"), "save_snapshot", refuse)
+    monkeypatch.setattr(importlib.import_module("controlplane.qd.procedures.snapshots.save"), "save_snapshot", refuse)
     result = qd("save", tmp_path / "file.qdsnap")
     assert (result.exit_code, "no replica could save a snapshot: because" in result.stderr) == (exit_code, True)
 

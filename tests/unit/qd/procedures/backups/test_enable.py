@@ -9,8 +9,8 @@ import pytest
 
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.kube.backups import BackupSettings
-from controlplane.qd.cli.backup.enable import _take_place
-from controlplane.qd.procedures.backups.progress import given_secret
+from controlplane.qd.procedures.backups.enable import _take_place
+from controlplane.qd.procedures.backups.location import given_secret
 from controlplane.recovery.encryption import identity_text, new_identity, read_identities
 from controlplane.recovery.place import BackupPlace
 from tests.unit.qd.cli.commands import qd

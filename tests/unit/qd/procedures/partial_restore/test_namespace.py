@@ -33,7 +33,7 @@ def full_restores(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     async def record(_settings: object, path: Path, *_: object, **__: object) -> None:
         files.append(path)
 
-    monkeypatch.setattr(restore, "_restore_all", record)
+    monkeypatch.setattr(restore, "restore_all", record)
     return files
 
 

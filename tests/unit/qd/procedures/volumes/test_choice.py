@@ -15,8 +15,8 @@ from controlplane.kube.backups import RESTORED, BackupPlan, RestoreOrder, Volume
 from controlplane.kube.volume_history import HISTORY, ReplacedFiles, VolumeHistory
 from controlplane.kube.volume_lineage import source_volume
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
-from controlplane.qd.cli.backup import restore as command
 from controlplane.qd.cli.main import cli
+from controlplane.qd.procedures.partial_restore import from_backups
 from controlplane.qd.procedures.volumes.choice import AmbiguousRestoreError, BackupChoice
 from controlplane.qd.terminal.common import CliSettings
 
@@ -171,9 +171,9 @@ def test_the_command_lists_the_volumes_and_repeats_the_options_in_each_choice(mo
         yield None  # so any write fails the test
 
     monkeypatch.setattr(CliSettings, "connected", without_client)
-    monkeypatch.setattr(command, "current_status", returning(SimpleNamespace(plan=BackupPlan())))
-    monkeypatch.setattr(command, "list_backups", returning(THREE[:3]))
-    monkeypatch.setattr(command, "list_local_volumes", returning([]))
+    monkeypatch.setattr(from_backups, "current_status", returning(SimpleNamespace(plan=BackupPlan())))
+    monkeypatch.setattr(from_backups, "list_backups", returning(THREE[:3]))
+    monkeypatch.setattr(from_backups, "list_local_volumes", returning([]))
     words = ["--folder", "my cluster", "-n", "shop", "backup", "restore", "--claim", "data", "--as", "copy"]
     result = CliRunner().invoke(cli, [*words, *more, "--no-undo"])
     start = "  qd --folder 'my cluster' --namespace shop backup restore --claim data --to-time"

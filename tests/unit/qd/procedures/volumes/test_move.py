@@ -6,7 +6,7 @@ import pytest
 
 from controlplane.kube.backups import DIRECTORY_MISSING, BackupReport
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume
-from controlplane.qd.cli.backup.move import _missing
+from controlplane.qd.procedures.volumes.move import _missing
 
 
 class LateCluster:

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from controlplane.base.errors import Code, ConfigError
-from controlplane.client import UnavailableError, backup_objects
-from controlplane.qd.cli.snapshot import restore
-from controlplane.recovery import restore as restoring
+from controlplane.client import UnavailableError
+from controlplane.qd.procedures.snapshots.source import Source
+from controlplane.qd.procedures.whole_restore import running
 from controlplane.recovery.names import ClusterName
 from tests.unit.qd.cli.commands import qd
 from tests.unit.recovery.support import CLUSTER, NAME, Life
@@ -31,18 +31,16 @@ def test_the_user_chooses_among_clusters_that_ran_at_the_same_time(tmp_path, com
 
 
 async def test_a_restore_that_could_give_a_pod_earlier_files_needs_force(monkeypatch):
-    monkeypatch.setattr(backup_objects, "are_volumes_settled", AsyncMock(return_value=False))
+    monkeypatch.setattr(running, "are_volumes_settled", AsyncMock(return_value=False))
     settings = Mock(client=AsyncMock)
     with pytest.raises(ConfigError, match=r"nothing was changed.*--force"):
-        await restore._wait_for_volumes(settings, force=False, patience_s=0)
-    await restore._wait_for_volumes(settings, force=True, patience_s=0)
+        await running._wait_for_volumes(settings, force=False, patience_s=0)
+    await running._wait_for_volumes(settings, force=True, patience_s=0)
 
 
 async def test_a_restore_without_a_leader_says_how_to_go_on(cluster, snapshot_file, monkeypatch):
-    monkeypatch.setattr(
-        restoring, "preview_live", AsyncMock(side_effect=UnavailableError(Code.UNAVAILABLE, "no leader"))
-    )
+    monkeypatch.setattr(running, "preview_live", AsyncMock(side_effect=UnavailableError(Code.UNAVAILABLE, "no leader")))
     settings = Mock(local_at=lambda _: SimpleNamespace(spec=cluster.spec, processes=Mock()))
     options = {"dry_run": True, "yes": False, "no_undo": False, "force": False, "old_access": None}
     with pytest.raises(UnavailableError, match=r"\(no leader\).*`qd local stop r1`"):
-        await restore._restore_live(settings, snapshot_file, restore.Source("file"), [], Mock(), **options)
+        await running.restore_running(settings, snapshot_file, Source("file"), [], Mock(), command="qd", **options)
