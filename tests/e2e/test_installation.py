@@ -85,7 +85,7 @@ def test_restore_prints_differing_settings_and_takes_them_only_with_the_option(q
 def test_a_stopped_local_cluster_keeps_its_settings_and_continues_its_backups(qd: Qd) -> None:
     present = save_then_change_settings(qd)
     qd.ok("local", "down")
-    assert "keeps the present backup retention" in qd.ok("local", "restore", "old", "--yes").stderr
+    assert "keeps the present backup retention" in qd.ok("snapshot", "restore", "old", "--yes").stderr
     assert "later" not in qd.ok("get", "configmaps").stdout
     assert [backups(qd)[name] for name in ("place", "keepLast")] == [present["place"], 20]
     qd.ok("backup", "now")
@@ -111,7 +111,7 @@ def test_a_snapshot_that_the_keys_do_not_open_is_refused_before_any_change(tmp_p
         qd.ok("delete", "secret", "mine")
         qd.ok("local", "down")
         use_key(b"b")
-        assert "--allow-unreadable" in qd.run("local", "restore", "old", "--yes").stderr
+        assert "--allow-unreadable" in qd.run("snapshot", "restore", "old", "--yes").stderr
         qd.ok("local", "up")
         create(qd, "ConfigMap", "later")
         for option in ("--dry-run", "--yes"):

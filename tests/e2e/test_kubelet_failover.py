@@ -22,7 +22,7 @@ def test_a_kubelet_follows_the_address_to_the_next_holder(tmp_path: Path) -> Non
             machines.join(name, "m1", "--no-node")
         (tmp_path / "m3" / "pki" / "ca.key").unlink()  # this machine must ask another one for its certificate
         address = machines.hosts.address("m1") + "00"
-        machines.qd("m1", "api-address", address)
+        machines.qd("m1", "address", "api", address)
         created = machines.ask("m1", *machines.command("m1"), "token", "create", "--kubelet", "--pod-network")
         network, kubeadm = created.stdout.splitlines()
         assert kubeadm.startswith(f"kubeadm join {address}:7410 ")

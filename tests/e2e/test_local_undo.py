@@ -1,4 +1,4 @@
-"""``qd local restore`` prints a command that brings the replaced state back."""
+"""The restore of a stopped local cluster prints a command that brings the replaced state back."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_printed_command_brings_back_the_writes_after_the_snapshot(
             qd.ok("snapshot", "save", "snapshot")
         qd.ok("apply", "-f", "later.json")
         qd.ok("local", "down")
-        undo = qd.ok("local", "restore", "snapshot", "--yes").stderr.partition("To go back: qd ")[2]
+        undo = qd.ok("snapshot", "restore", "snapshot", "--yes").stderr.partition("To go back: qd ")[2]
         assert "later" not in qd.ok("get", "namespaces").stdout
         assert "before-restore-2" in qd.ok(*shlex.split(undo)).stderr
         assert "later" in qd.ok("get", "namespaces").stdout

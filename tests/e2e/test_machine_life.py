@@ -95,9 +95,9 @@ def test_all_machines_get_new_addresses(machines: Machines) -> None:
 def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(machines: Machines) -> None:
     start(machines, "m2", "m3")
     as_replica = machines.replica_command("m1")
-    taken = machines.ask("m1", *machines.command("m1"), "api-address", machines.hosts.address("m4"))
+    taken = machines.ask("m1", *machines.command("m1"), "address", "api", machines.hosts.address("m4"))
     assert "is in use" in taken.stderr
-    machines.qd("m1", "api-address", machines.hosts.address("m1") + "00")
+    machines.qd("m1", "address", "api", machines.hosts.address("m1") + "00")
     machines.qd("m1", "certs", "issue", "user", "alice", "--role", "cluster-admin", "--kubeconfig", "alice.yaml")
     kubectl = (
         "kubectl",
@@ -150,7 +150,7 @@ def test_uninstall_leaves_each_machine_as_it_was(machines: Machines) -> None:
     groups: list[Path] = []
     before = {name: state(name) for name in NAMES}
     start(machines, "m2", nodes=("m3",), more=("--leave-pods",))
-    machines.qd("m1", "api-address", machines.hosts.address("m1") + "00")
+    machines.qd("m1", "address", "api", machines.hosts.address("m1") + "00")
     for name in ("m1", "m2", "m3"):
         run_client_pod(machines, name)
         assert mounts(name)

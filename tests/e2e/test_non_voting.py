@@ -40,7 +40,7 @@ def test_the_api_address_spreads_clients_over_non_voting_replicas_and_writes_do_
     assert [member["role"] for member in members] == ["leader", "learner", "learner"]
     assert "is a learner" not in machines.qd("m3", "status")
 
-    machines.qd("m2", "api-address", machines.hosts.address("m1") + "00")
+    machines.qd("m2", "address", "api", machines.hosts.address("m1") + "00")
     machines.qd("m2", "certs", "issue", "user", "alice", "--group", "system:masters", "--kubeconfig", "alice.yaml")
     wait_until(lambda: len(replicas_seen(machines) - {""}) == 3, PATIENCE_S)
     for name in "abc":

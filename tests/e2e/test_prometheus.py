@@ -118,7 +118,7 @@ def test_with_an_api_address_discovery_outlives_the_first_machine_and_the_majori
     config = tmp_path / "monitoring" / "prometheus.yml"
     with machines_on(tmp_path, ("m1", "m2", "m3"), network=318) as machines:
         machines.found("m1")
-        machines.qd("m1", "api-address", machines.hosts.free_address(100))
+        machines.qd("m1", "address", "api", machines.hosts.free_address(100))
         machines.qd("m1", "prometheus", "--write", "monitoring")
         with running_prometheus(config) as prometheus:
             for name in ("m2", "m3"):

@@ -184,7 +184,9 @@ def test_a_move_that_could_lose_data_is_refused(site):
     site.qd.ok("store", "move", *to_etcd, "--dry-run")
     assert not site.etcd.etcdctl("get", "--prefix", "/")
     site.qd.ok("store", "move", *to_etcd)
-    assert "first go back" in site.qd.run("local", "restore", str(WEB), "--yes").stderr
+    kept = cluster.root / "before-restore-1"
+    kept.mkdir()
+    assert "first go back" in site.qd.run("snapshot", "restore", str(kept), "--yes").stderr
     with socket.create_server(split_address(cluster.replica("r2").peer)):
         assert "needs the peer address" in refusal("embedded")
     site.qd.ok("store", "move", "embedded", "--dry-run")  # r1 and r3 still wait for r2 on their peer ports

@@ -61,7 +61,7 @@ def test_the_timeline_outlives_restores_and_needs_no_replica(qd: Qd) -> None:
     from_files = qd.run("timeline", "-o", "json")
     assert (from_files.returncode, "entries may be missing" in from_files.stderr) == (1, True)
     assert MAINTENANCE["message"] in [one["text"] for one in json.loads(from_files.stdout)]
-    qd.ok("local", "restore", "old.qdsnap", "--yes")
+    qd.ok("snapshot", "restore", "old.qdsnap", "--yes")
     wait_shown(read, *texts, "restored the local cluster")
 
 

@@ -50,7 +50,7 @@ def _subcommands(context: click.Context) -> Iterator[tuple[str, click.Command]]:
     if isinstance(context.command, click.Group):
         for name in context.command.list_commands(context):
             command = context.command.get_command(context, name)
-            if command is not None and not command.hidden and name not in getattr(context.command, "aliases", ()):
+            if command is not None and not command.hidden:
                 yield name, command
 
 

@@ -301,7 +301,7 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_NAMESPACED, "rollout", "status history undo restart pause resume"),
     "rebalance": replace(_NAMESPACED, namespace=_if("auto", Refusal("--auto applies to the whole cluster"), HONOURED)),
     # the cluster and its nodes
-    **_all(_CLUSTER, "status", "api-resources", "api-address", "cordon", "uncordon", "leader move", "store move"),
+    **_all(_CLUSTER, "status", "api-resources", "cordon", "uncordon", "leader move", "store move"),
     **_verbs(_CLUSTER, "address", "add api list remove"),
     **_verbs(_CLUSTER, "member", "add list promote remove update"),
     **_verbs(_CLUSTER, "token", "create list revoke"),
@@ -362,7 +362,6 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_LOCAL, "local", "down status stop kill"),
     **_verbs(_only_starting(_LOCAL), "local", "start add-node"),
     **_verbs(_LOCAL_ADMIN, "local", "env remove-node"),
-    "local restore": replace(_LOCAL_ADMIN, namespace=_RESTORES_ALL),
     "local up": replace(
         _only_starting(_STARTING),
         namespace=_if(
@@ -372,8 +371,8 @@ RULES: Final[dict[str, CommandRules]] = {
         ),
     ),
     # faults and tests
-    **_verbs(_CHAOS, "chaos", "run dry-run heal"),
-    **_verbs(replace(_STARTING, namespace=_only_default(_ONLY_WEB)), "chaos", "demo all soak"),
+    **_verbs(_CHAOS, "chaos", "run heal"),
+    **_verbs(replace(_STARTING, namespace=_only_default(_ONLY_WEB)), "chaos", "demo soak"),
     "chaos describe": CommandRules(
         _for_application(_LOCAL.endpoints), _for_application(HONOURED), _for_application(_LOCAL_ADMIN.cert), HONOURED,
         kubeconfig=IRRELEVANT,
@@ -396,7 +395,7 @@ RULES: Final[dict[str, CommandRules]] = {
         namespace=_only_default(Refusal("it takes namespaces from the manifests", "Name it there", "ignore")),
     ),
     **_verbs(_TEMPORARY, "envtest", "env run start"),
-    **_all(_OFFLINE, "chaos agent", "chaos verify", "verify", "completion", "examples", "failpoints", "proto"),
+    **_all(_OFFLINE, "chaos agent", "verify", "completion", "examples", "failpoints", "proto"),
 }  # fmt: skip
 
 #: Commands that kubectl has too. As kubectl does, they act as the user of ``KUBECONFIG``.
@@ -412,13 +411,13 @@ _READING: Final = frozenset({
     "rollout status", "rollout history", "address list", "member list", "token list", "backup list", "backup status",
     "snapshot save", "snapshot export", "snapshot list", "snapshot inspect", "snapshot verify", "snapshot keygen",
     "certs show", "certs revoked", "local status", "local env",
-    "chaos describe", "chaos list", "chaos report", "chaos verify",
+    "chaos describe", "chaos list", "chaos report",
 })  # fmt: skip
 
 
 def is_reading(context: click.Context) -> bool:
     """Whether a command only reads. A dry run does not count, because it must predict a refusal of the real run."""
     name = command_name(context)
-    if name in ("address api", "api-address"):
+    if name == "address api":
         return not (context.params["host"] or context.params["remove"])
     return name in _READING or (name == "rebalance" and context.params["auto"] == "show")

@@ -14,17 +14,15 @@ import click
 
 from controlplane.base.host.system import exit_unless_linux, is_linux
 from controlplane.qd.terminal.empty_values import refuse_empty
-from controlplane.qd.terminal.options import GroupWithAliases
 
 __all__ = ["LazyGroup"]
 
 
-class LazyGroup(GroupWithAliases):
+class LazyGroup(click.Group):
     """A group of commands.
 
     Args:
-        table: maps each command's name to its module, its attribute there, and one line of help. Without that line,
-            the name is an alias.
+        table: maps each command's name to its module, its attribute there, and one line of help.
         hints: maps names of missing commands to advice on what to use instead.
         linux_only: the commands that other systems refuse, and never import.
         sections: maps each heading of the help to the names of its commands. Other commands come last.
@@ -39,7 +37,7 @@ class LazyGroup(GroupWithAliases):
         sections: Mapping[str, Collection[str]] | None = None,
         **kwargs: Any,
     ) -> None:
-        super().__init__(*args, aliases=[name for name, (_, _, summary) in table.items() if not summary], **kwargs)
+        super().__init__(*args, **kwargs)
         self._table = table
         self._hints = hints or {}
         self._linux_only = linux_only
@@ -92,8 +90,7 @@ class LazyGroup(GroupWithAliases):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help lines of the table, so that showing the help imports no command."""
-        shown = [name for name in self._table if name not in self.aliases]
-        others = [name for name in shown if all(name not in names for names in self._sections.values())]
+        others = [name for name in self._table if all(name not in names for names in self._sections.values())]
         width = max(map(len, self._table))
         for heading, names in {**self._sections, "Other commands" if self._sections else "Commands": others}.items():
             with formatter.section(heading):

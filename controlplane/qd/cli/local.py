@@ -16,7 +16,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.qd.cli.recovery_options import choice_options, old_access_option
+from controlplane.qd.cli.recovery_options import old_access_option
 from controlplane.qd.local_cluster import etcdctl, hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
@@ -27,17 +27,9 @@ from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.bring_up import bring_up
 from controlplane.qd.procedures.old_access import decide_for_local
 from controlplane.qd.procedures.waiting import POLL_S
-from controlplane.qd.procedures.whole_restore.local import restore_local
 from controlplane.qd.terminal.common import CliSettings, coroutine, err, settings_of
 from controlplane.qd.terminal.example_files import ExampleFile
-from controlplane.qd.terminal.options import (
-    GroupWithAliases,
-    Seconds,
-    destructive_options,
-    may_proceed,
-    output_option,
-    print_report,
-)
+from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option, print_report
 from controlplane.qd.terminal.tables import table
 
 __all__ = ["local"]
@@ -49,7 +41,7 @@ _SHARED_WAIT_S = 5.0
 _SHARED_START_S = 30.0
 
 
-@click.group(cls=GroupWithAliases, aliases=("restore",))
+@click.group()
 def local() -> None:
     """Run a whole cluster on this machine, with one process for each control-plane replica and agent."""
 
@@ -332,32 +324,6 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
         err.print(f"SIG{signame} sent to {name}")
     else:
         raise ProcessError(f"{name} does not run")
-
-
-@local.command()
-@click.argument("path", type=click.Path(exists=True, path_type=Path))
-@click.option("--timeout", "timeout_s", type=Seconds(), default=60.0, show_default=True, help="How long to wait.")
-@choice_options
-@destructive_options
-@click.pass_context
-@coroutine
-async def restore(
-    context: click.Context, path: Path, yes: bool, timeout_s: float, dry_run: bool, with_settings: bool,
-    allow_unreadable: bool, old_access: OldAccess | None,
-) -> None:  # fmt: skip
-    """Bring the control plane back from a snapshot: new data directories for all replicas, then start them.
-
-    Refused while a replica runs. Agents and pods keep running. With an etcd cluster as the store, the file is one of
-    `etcdctl snapshot save`. The replaced data stays in a folder before-restore-N. To go back, give that folder as PATH,
-    even while the replicas run.
-    """
-    from controlplane.recovery.restore import RestoreChoices  # a slow import
-
-    cluster, choices = settings_of(context).local(), RestoreChoices(with_settings, allow_unreadable)
-    await restore_local(
-        cluster, path, said=str(path), yes=yes, dry_run=dry_run, timeout_s=timeout_s, choices=choices,
-        old_access=old_access,
-    )  # fmt: skip
 
 
 @local.command("add-node")

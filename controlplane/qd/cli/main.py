@@ -23,7 +23,7 @@ from controlplane.qd.terminal.options import offer_namespaces
 
 __all__ = ["cli", "main"]
 
-#: Maps each command's name to its module, its attribute there, and one line of help, which an alias lacks.
+#: Maps each command's name to its module, its attribute there, and one line of help.
 _COMMANDS: dict[str, tuple[str, str, str]] = {
     "server": ("controlplane.qd.cli.server", "server", "Start a new cluster on this machine, or run the machine again"),
     "join": ("controlplane.qd.cli.join", "join", "Add this machine to a running cluster"),
@@ -31,7 +31,6 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "upgrade": ("controlplane.qd.cli.upgrade", "upgrade", "Upgrade this machine to the installed release"),
     "doctor": ("controlplane.qd.cli.doctor", "doctor", "Check this machine, or collect logs for a bug report"),
     "uninstall": ("controlplane.qd.cli.uninstall", "uninstall", "Remove this machine and all its data"),
-    "api-address": ("controlplane.qd.cli.api_address", "api_address", ""),
     "address": (
         "controlplane.qd.cli.address",
         "address",

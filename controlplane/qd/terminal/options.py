@@ -13,7 +13,7 @@ import re
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,9 +26,9 @@ from controlplane.base.formats.text import printable
 from controlplane.base.processes.options import parse_seconds
 
 __all__ = [
-    "GroupWithAliases", "Seconds", "all_namespaces_option", "command_line", "confirm", "context_note",
-    "destructive_options", "has_terminal", "may_proceed", "namespace_option", "offer_namespaces", "output_option",
-    "print_json", "print_report", "text_as_progress", "wants_questions",
+    "Seconds", "all_namespaces_option", "command_line", "confirm", "context_note", "destructive_options",
+    "has_terminal", "may_proceed", "namespace_option", "offer_namespaces", "output_option", "print_json",
+    "print_report", "text_as_progress", "wants_questions",
 ]  # fmt: skip
 
 
@@ -147,18 +147,6 @@ def may_proceed(action: str, *, dry_run: bool, yes: bool, in_scripts: bool = Fal
     else:
         confirm(f"{action[0].upper()}{action[1:]}?", yes=yes, in_scripts=in_scripts)
     return not dry_run
-
-
-class GroupWithAliases(click.Group):
-    """A group with earlier names of commands. They work like all others, but the help and the manual leave them out."""
-
-    def __init__(self, *args: Any, aliases: Collection[str] = (), **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.aliases = aliases
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        shown = {name: command for name, command in self.commands.items() if name not in self.aliases}
-        click.Group(commands=shown).format_commands(ctx, formatter)
 
 
 @dataclass(eq=False)

@@ -12,7 +12,7 @@ import tempfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient
@@ -37,10 +37,12 @@ if TYPE_CHECKING:
 
 __all__ = ["restore_local"]
 
+_START_S: Final = 60.0
+
 
 async def restore_local(
-    cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool = True, timeout_s: float = 60.0,
-    dry_run: bool = False, choices: RestoreChoices | None = None, old_access: OldAccess | None = None,
+    cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool, dry_run: bool, choices: RestoreChoices,
+    old_access: OldAccess | None,
 ) -> None:  # fmt: skip
     """Restore a local cluster, for ``qd snapshot restore`` if no replica is running.
     ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one. A folder
@@ -53,12 +55,9 @@ async def restore_local(
         if not (await asyncio.to_thread(path.resolve)).parent.samefile(cluster.root):
             raise ConfigError(f"{said} is not in {cluster.root}; to restore another cluster's data, add --force")
         force = True
-    # These imports are slow.
-    from controlplane.qd.procedures.whole_restore.local_settings import LocalSettings
-    from controlplane.recovery.restore import RestoreChoices
+    from controlplane.qd.procedures.whole_restore.local_settings import LocalSettings  # a slow import
 
     refuse_plain_archive(cluster.spec)
-    choices = choices or RestoreChoices()
     settings = LocalSettings(cluster, choices, old_access)
     await asyncio.to_thread(_check, cluster, path, force=force, is_thorough=dry_run)
     kept = next_folder(cluster)
@@ -75,7 +74,7 @@ async def restore_local(
                 for name in _control_plane(cluster):
                     await asyncio.to_thread(cluster.stop, name)
                 await settings.compare(file)
-            await _restore(cluster, file, settings, force=force, timeout_s=timeout_s)
+            await _restore(cluster, file, settings, force=force)
     finally:
         if kept.exists():
             words = ["snapshot", "restore", str(kept), *choices.undo_options(), "--yes"]
@@ -115,9 +114,7 @@ def _save_kept(cluster: LocalCluster, path: Path, scratch: Path) -> None:
         save_kept_state(path, scratch, err.print)
 
 
-async def _restore(
-    cluster: LocalCluster, path: Path, settings: LocalSettings, *, force: bool, timeout_s: float
-) -> None:
+async def _restore(cluster: LocalCluster, path: Path, settings: LocalSettings, *, force: bool) -> None:
     from controlplane.qd.machine.restore_steps import restored_bindings  # a slow import
 
     began = time.monotonic()
@@ -133,7 +130,7 @@ async def _restore(
         )
     save_grants(cluster.root, settings.grants or ())
     try:
-        with Waiter(cluster, timeout_s, [r.name for r in cluster.spec.replicas]) as waiter:
+        with Waiter(cluster, _START_S, [r.name for r in cluster.spec.replicas]) as waiter:
             await wait_replicas(cluster, waiter)
     except BaseException:
         err.print("! if the cluster made backups, run `qd backup enable` again once it serves")

@@ -35,6 +35,7 @@ MACHINE_COMMANDS = ("server", "join", "upgrade", "uninstall")
 #: The arguments of commands that need some. Each further entry takes another branch of the command's rules.
 ARGUMENTS = {
     "store move": ("embedded",),
+    "snapshot verify": ("s.qdsnap",),
     **dict.fromkeys(("get", "describe", "delete"), ("pod a",)),
     **{f"rollout {verb}": ("deployment/a",) for verb in ("status", "history", "undo", "restart", "pause", "resume")},
     **dict.fromkeys(("cordon", "uncordon", "drain", "logs", "backup move", "backup adopt", "token revoke"), ("a",)),
@@ -43,12 +44,10 @@ ARGUMENTS = {
     **dict.fromkeys(("member add", "member update"), ("r1 --peer 127.0.0.1:2",)),
     **dict.fromkeys(("address add", "address remove"), ("192.0.2.1",)),
     **dict.fromkeys(("backup restore", "backup undo", "backup accept"), ("--claim a",)),
-    **dict.fromkeys(("verify", "chaos verify", "chaos app", "snapshot import"), ("a.yaml",)),
-    **dict.fromkeys(("snapshot verify", "local restore"), ("s.qdsnap",)),
+    **dict.fromkeys(("verify", "chaos app", "snapshot import"), ("a.yaml",)),
     **dict.fromkeys(("snapshot list", "snapshot inspect"), ("", "empty")),
-    **dict.fromkeys(("chaos run", "chaos dry-run"), ("pod-kill", "pod-kill --agents 127.0.0.1:3")),
     **dict.fromkeys(("envtest run", "operator test"), ("-- true",)),
-    **dict.fromkeys(("address api", "api-address"), ("", "--remove")),
+    "address api": ("", "--remove"),
     "apply": ("-f a.yaml",),
     "backup enable": ("empty",),
     "certs issue user": ("a", "a --kubeconfig config"),
@@ -57,6 +56,7 @@ ARGUMENTS = {
     "chaos heal": ("", "--agents 127.0.0.1:3"),
     "chaos list": ("", "--faults", "--faults --agents 127.0.0.1:3"),
     "chaos report": ("", "empty"),
+    "chaos run": ("pod-kill", "pod-kill --agents 127.0.0.1:3"),
     "chaos soak": ("--hours 1",),
     "completion": ("bash",),
     "diff": ("s.qdsnap", "s.qdsnap s.qdsnap"),
@@ -96,7 +96,7 @@ _READING = {
 
 
 def only_reads(command: str, arguments: str) -> bool:
-    is_showing = f"{command} {arguments}".strip() in ("address api", "api-address", "rebalance --auto show")
+    is_showing = f"{command} {arguments}".strip() in ("address api", "rebalance --auto show")
     return is_showing or command in _READING or command.split()[-1] in _READING_VERBS
 
 

@@ -47,15 +47,15 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Store:
 )
 def test_the_old_address_stays_unless_the_new_one_is_served(store, monkeypatch, wait, code, after) -> None:
     monkeypatch.setattr(command, "is_taken_up", wait)
-    done = qd("api-address", "192.0.2.100")
+    done = qd("address", "api", "192.0.2.100")
     assert (done.exit_code, asyncio.run(load_address(store))) == (code, after)
     assert (f"kubelets that use {BEFORE} are cut off" in done.output) is (after != BEFORE)
 
 
 def test_removing_the_address_says_what_happens_to_kubeconfigs(store: Store) -> None:
-    assert f"kubeconfigs that use {BEFORE}" in qd("api-address", "--remove").output
+    assert f"kubeconfigs that use {BEFORE}" in qd("address", "api", "--remove").output
     assert asyncio.run(load_address(store)) == ""
-    assert "has no API address" in qd("api-address", "--remove").output
+    assert "has no API address" in qd("address", "api", "--remove").output
 
 
 def test_applications_keep_the_address_that_the_api_gives_up(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +64,7 @@ def test_applications_keep_the_address_that_the_api_gives_up(store: Store, monke
     monkeypatch.setattr(command, "GrpcClient", lambda *_, **__: nullcontext())
     monkeypatch.setattr(command, "users_of_addresses", lambda _: asyncio.sleep(0, {"192.0.2.100": ["the Ingresses"]}))
     monkeypatch.setattr(command, "add_address", lambda _, ip: asyncio.sleep(0, kept.append(ip)))
-    assert "192.0.2.100 still serves the Ingresses" in qd("api-address", "--remove").output
+    assert "192.0.2.100 still serves the Ingresses" in qd("address", "api", "--remove").output
     assert (kept, asyncio.run(load_address(store))) == (["192.0.2.100"], "")
 
 

@@ -33,14 +33,14 @@ def names(text: str) -> set[str]:
 
 
 REPORTS = names("""
-    get|describe|events|api-resources|status|forecast|rebalance|doctor|diff|verify|failpoints|images|api-address,
+    get|describe|events|api-resources|status|forecast|rebalance|doctor|diff|verify|failpoints|images,
     address api|list, backup list|status|now|trial, certs show|revoked, envtest env, images list, leader move,
-    chaos all|app|demo|describe|dry-run|list|report|run|soak|verify, local env|status, operator test, token list,
+    chaos app|demo|describe|list|report|run|soak, local env|status, operator test, token list,
     member add|list|promote|remove|update, rollout history|status, snapshot cut|inspect|list|verify, timeline
 """)
 DESTROYS = names("""
-    delete|drain|rebalance|recover|uninstall|api-address, address api|remove, backup accept|adopt|move|restore|undo,
-    certs init|retire|revoke|rotate, images rm, local down|remove-node|restore, member remove, snapshot prune|restore,
+    delete|drain|rebalance|recover|uninstall, address api|remove, backup accept|adopt|move|restore|undo,
+    certs init|retire|revoke|rotate, images rm, local down|remove-node, member remove, snapshot prune|restore,
     store move, token revoke
 """)
 #: These commands serve, print a file or a single value, or make a change that another command takes back.
@@ -50,7 +50,6 @@ NEITHER = names("""
     local add-node|kill|start|stop|up, rollout pause|restart|resume|undo, snapshot export|import|keygen|save,
     token create
 """)
-ALIASES = names("api-address, chaos all|dry-run|verify, local restore")
 DURATION = re.compile(r"_m?s$|timeout|wait|every|period|interval|ttl|budget|older|seconds|minutes|hours|days")
 SECRET = "{apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {password: hunter2}}"
 
@@ -65,7 +64,7 @@ def test_every_command_follows_the_conventions() -> None:
         callback = inspect.unwrap(command.callback)
         assert "click.confirm" not in inspect.getsource(inspect.getmodule(callback)), name
         body = inspect.getsource(callback).rpartition('"""')[2]
-        for word in ["output"] * (name in REPORTS - ALIASES) + ["dry_run", "yes"] * (name in DESTROYS):
+        for word in ["output"] * (name in REPORTS) + ["dry_run", "yes"] * (name in DESTROYS):
             assert word in body, f"{name} ignores {word}"
         for flag, option in own.items():
             if not option.is_flag and DURATION.search(option.name.replace("folder", "")):
@@ -74,7 +73,7 @@ def test_every_command_follows_the_conventions() -> None:
 
 def test_the_help_lists_each_command_once_and_begins_with_a_few_for_newcomers() -> None:
     listed = re.findall(r"(?m)^  ([a-z][a-z-]+)  ", qd("--help").stdout.partition("Start here:")[2])
-    assert sorted(listed) == sorted(set(_COMMANDS) - ALIASES)
+    assert sorted(listed) == sorted(_COMMANDS)
     assert listed[0] == "local"
     assert "Start here:" in qd("--help").stdout.splitlines()[:6]
     assert max(map(len, _SECTIONS.values())) <= 8
@@ -154,13 +153,6 @@ def test_a_soak_prints_its_progress_beside_the_json_and_keeps_its_exit_code(monk
     done = qd("chaos", "soak", "--hours", "90m", "--seed", "7", "-o", "json")
     assert (done.exit_code, done.stderr) == (4, "1.5 h left\n")
     assert json.loads(done.stdout) == {"verdict": "INCONCLUSIVE", "seed": 7}
-
-
-@pytest.mark.parametrize("name", sorted(ALIASES))
-def test_an_alias_works_and_is_not_in_the_help(name: str) -> None:
-    *group, alias = name.split()
-    assert CliRunner().invoke(cli, [*group, alias, "--help"]).exit_code == 0
-    assert not re.search(rf"^  {alias}  ", CliRunner().invoke(cli, [*group, "--help"]).output, re.MULTILINE)
 
 
 def test_an_age_for_deleting_needs_a_unit() -> None:

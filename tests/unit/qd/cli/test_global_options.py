@@ -234,7 +234,6 @@ def test_a_command_without_rules_refuses_every_global_option(offline: Bench, opt
     "line",
     [
         "-n shop rebalance --auto on",
-        "-n shop local restore s.qdsnap --yes",
         "-n shop backup disable",
         "-n shop uninstall --yes",
         "--folder given uninstall --data-dir empty --yes",

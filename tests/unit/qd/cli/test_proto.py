@@ -40,25 +40,6 @@ def test_a_changed_file_is_kept_and_the_command_fails() -> None:
     assert ("api" / API).read_text() == "mine"
 
 
-def test_the_old_layout_differs_only_in_the_imports_of_our_own_files() -> None:
-    new, old = qd("proto", "new"), qd("proto", "old", "--old-layout")
-    assert old.exit_code == 0
-    assert old.stdout.replace("old/", "new/") == new.stdout
-    assert "protoc -I controlplane/pb=old" in old.stderr
-    assert 'import "controlplane/pb/k8s/core_v1.proto";' in ("old" / API).read_text()
-    assert 'import "google/protobuf/descriptor.proto";' in Path("old/k8s/go.proto").read_text()
-    assert ("old" / API).read_text().replace('import "controlplane/pb/', 'import "') == ("new" / API).read_text()
-    assert qd("proto", "old", "--old-layout").exit_code == 0
-
-
-def test_one_layout_does_not_overwrite_the_other() -> None:
-    qd("proto")
-    refused = qd("proto", "--old-layout")
-    assert refused.exit_code == 1
-    assert "another release or layout" in refused.stderr
-    assert "controlplane/pb/" not in ("proto" / API).read_text()
-
-
 def test_a_folder_that_cannot_be_created_is_named() -> None:
     Path("file").write_text("")
     refused = qd("proto", "file/below")

@@ -46,13 +46,13 @@ def test_a_new_cluster_with_a_plain_archive_at_a_url_is_not_created(root: Path, 
 
 
 def test_an_old_cluster_with_an_archive_at_a_url_starts_once_it_has_a_key(
-    root: Path, program: Path, tmp_path: Path
+    root: Path, program: Path, snapshot_file: Path, tmp_path: Path
 ) -> None:
     LocalCluster.create(root, plan(replicas=1, nodes=1, port_base=PORT_BASE, archive=f"memory://{tmp_path.name}"))
     recipients = tmp_path / "recipients"
     recipients.write_text(generate_key_file(tmp_path / "key"))
-    for command in (("up",), ("restore", str(recipients), "--yes")):
-        refused = qd("local", *command)
+    for command in (("local", "up"), ("snapshot", "restore", str(snapshot_file), "--yes")):
+        refused = qd(*command)
         assert (refused.exit_code, "--archive-recipients" in refused.stderr) == (2, True)
     assert list((root / "logs").iterdir()) == []
     for options in (("--archive-recipients", str(recipients)), ()):

@@ -1,4 +1,4 @@
-"""``qd local restore``."""
+"""``qd snapshot restore`` for a stopped local cluster."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.qd.cli.commands import qd
 
 def test_local_restore_asks_first(cluster: LocalCluster, snapshot_file: Path) -> None:
     token = cluster.spec.token
-    result = qd("local", "restore", str(snapshot_file), stdin="n\n")
+    result = qd("snapshot", "restore", str(snapshot_file), "--force", stdin="n\n")
     assert result.exit_code == 1
     assert "Replace the data of 1 control-plane replicas" in result.stderr
     assert LocalCluster.open(cluster.root).spec.token == token
