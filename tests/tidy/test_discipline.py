@@ -25,6 +25,9 @@ ALLOWED = (
     "controlplane/base/failpoints.py",  # simulates a slow disk for real processes
     "controlplane/base/rand.py",
     "controlplane/qd/cli/",
+    "controlplane/qd/local_cluster/",
+    "controlplane/qd/procedures/",
+    "controlplane/qd/terminal/",
     "controlplane/local/",
     "controlplane/qd/machine/unit.py",
     "controlplane/recovery/gateway/repository.py",  # threads of a separate process, which cannot await a Clock
