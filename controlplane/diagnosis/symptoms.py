@@ -6,9 +6,8 @@ that has ended, and accepts those to a process that hangs.
 
 from __future__ import annotations
 
-import asyncio
+import errno
 from collections.abc import Iterable
-from contextlib import closing
 from typing import Final
 
 from controlplane.base.errors import ConfigError
@@ -36,22 +35,24 @@ def agent_endpoints(nodes: Iterable[Node]) -> dict[str, str]:
 
 async def symptom_of(endpoint: str) -> str:
     """Describe the process with this HTTP endpoint. Empty if nothing is wrong with it, or the endpoint is invalid."""
+    # These imports are slow, and a healthy cluster does not need them.
+    import aiohttp
+    from yarl import URL
+
+    timeout = aiohttp.ClientTimeout(total=2 * _ANSWER_S, connect=_ANSWER_S, sock_read=_ANSWER_S)
+    body = b""
     try:
-        async with asyncio.timeout(_ANSWER_S):
-            reader, writer = await asyncio.open_connection(*split_address(endpoint))
-    except ConfigError, ValueError:
-        return ""
-    except ConnectionRefusedError:
-        return "its machine answers, but the process does not run"
-    except OSError:
+        host, port = split_address(endpoint)
+        url = URL.build(scheme="http", host=host, port=port, path="/readyz/disk")
+        async with aiohttp.ClientSession(timeout=timeout) as http, http.get(url, allow_redirects=False) as answer:
+            while more := await answer.content.read(_ANSWER_BYTES_MAX - len(body)):
+                body += more
+    except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+        if error.errno == errno.ECONNREFUSED:
+            return "its machine answers, but the process does not run"
         return f"{endpoint} does not answer: the machine has no power, or the network fails or blocks this port"
-    answer = b""
-    try:
-        with closing(writer):
-            writer.write(b"GET /readyz/disk HTTP/1.0\r\n\r\n")
-            async with asyncio.timeout(_ANSWER_S):
-                while more := await reader.read(_ANSWER_BYTES_MAX - len(answer)):
-                    answer += more
-    except OSError:
+    except OSError:  # includes the timeout
         return "its machine accepts a connection, but the process hangs"
-    return answer.decode(errors="replace").partition("[-]disk failed: ")[2].partition("\n")[0]
+    except ConfigError, ValueError, aiohttp.ClientError:
+        return ""
+    return body.decode(errors="replace").partition("[-]disk failed: ")[2].partition("\n")[0]

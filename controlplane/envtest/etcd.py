@@ -10,6 +10,8 @@ import os
 import signal
 import socket
 import sys
+from http.server import BaseHTTPRequestHandler
+from socketserver import TCPServer
 
 from controlplane.envtest.lifetime import POLL_S, is_orphan, remove_if_temporary, report
 
@@ -17,9 +19,29 @@ __all__ = ["DATA_DIR_PATH", "main"]
 
 #: The answer to a GET of this path is the data folder. A real etcd answers 404.
 DATA_DIR_PATH = "/quarterdeck/data-dir"
-_REQUEST_BYTES_MAX = 8_192
 _CLIENT_S = 1.0
 _NO_STORE = b"Quarterdeck stands in for this etcd, and serves only /health. Name a real etcd in TEST_ASSET_ETCD.\n"
+
+
+class _Handler(BaseHTTPRequestHandler):
+    timeout = _CLIENT_S
+    server: _Server
+
+    def do_GET(self) -> None:
+        body = self.server.answers.get(self.path)
+        self.send_response_only(501 if body is None else 200)
+        self.end_headers()
+        self.wfile.write(body or _NO_STORE)
+
+
+class _Server(TCPServer):
+    allow_reuse_address = True
+    timeout = POLL_S
+
+    def __init__(self, host: str, port: int, folder: str) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.answers = {"/health": b'{"health":"true"}', DATA_DIR_PATH: os.fsencode(folder)}
+        super().__init__((host, port), _Handler)
 
 
 def main(parent: int, words: list[str]) -> int:
@@ -32,31 +54,17 @@ def main(parent: int, words: list[str]) -> int:
         report(parent, f"etcd: --listen-client-urls={url}: want http://HOST:PORT")
         return 2
     try:
-        family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
-        server = socket.create_server((host.strip("[]"), int(port)), family=family)
+        server = _Server(host.strip("[]"), int(port), folder)
     except (OSError, OverflowError) as error:
         report(parent, f"etcd: cannot listen on {url}: {error}")
         return 1
     for signum in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signum, lambda *_: sys.exit(0))
-    server.settimeout(POLL_S)
     with server:
         while not is_orphan(parent):
-            try:
-                with server.accept()[0] as client:
-                    _answer(client, folder)
-            except TimeoutError, ConnectionError:
-                continue  # nobody has called, or the caller has left
+            server.handle_request()
     remove_if_temporary(folder)
     return 0
-
-
-def _answer(client: socket.socket, folder: str) -> None:
-    client.settimeout(_CLIENT_S)
-    path = client.recv(_REQUEST_BYTES_MAX).partition(b" ")[2].partition(b" ")[0].decode(errors="replace")
-    body = {"/health": b'{"health":"true"}', DATA_DIR_PATH: os.fsencode(folder)}.get(path)
-    status, body = (b"501 Not Implemented", _NO_STORE) if body is None else (b"200 OK", body)
-    client.sendall(b"HTTP/1.1 %s\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%s" % (status, len(body), body))
 
 
 if __name__ == "__main__":

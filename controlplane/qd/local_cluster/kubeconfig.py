@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import StatusError
 from controlplane.base.files.atomic_files import replace_file
-from controlplane.base.processes.options import split_address
 from controlplane.client import GrpcClient
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.kube.encoding.documents import dump_yaml
@@ -129,23 +129,24 @@ async def shared_address(cluster: LocalCluster, *, timeout_s: float) -> str | No
                         return None
                     # Agents on hosts of their own serve only the second address.
                     for found in (cluster.spec.api_address, f"{address[0]}:{address[1]}"):
-                        if await _answers(cluster, *split_address(found)):
+                        if await _answers(cluster, found):
                             return found
                 await asyncio.sleep(_POLL_S)
     except TimeoutError:
         return None
 
 
-async def _answers(cluster: LocalCluster, host: str, port: int) -> bool:
+async def _answers(cluster: LocalCluster, address: str) -> bool:
+    import aiohttp  # a slow import
+
     credentials = cluster.credentials()
+    scheme = "https" if credentials is not None else "http"
     tls: dict[str, Any] = {"ssl": credentials.client, "server_hostname": EVERY_NAME} if credentials is not None else {}
     try:
-        async with asyncio.timeout(_ANSWER_S):
-            reader, writer = await asyncio.open_connection(host, port, **tls)
-            try:
-                writer.write(b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-                return (await reader.readline()).split()[1:2] == [b"200"]
-            finally:
-                writer.close()
-    except OSError, TimeoutError:
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as http,
+            http.get(f"{scheme}://{address}/version", allow_redirects=False, **tls) as answer,
+        ):
+            return answer.status == HTTPStatus.OK
+    except aiohttp.ClientError, TimeoutError:
         return False
