@@ -46,7 +46,7 @@ _LIST_S: Final = 120.0
 _ACCEPT: Final = {"Accept": "application/vnd.kubernetes.protobuf, application/json"}
 _BY_NAME: Final = {(info_of(kind).api_version.rpartition("/")[0], kind.__name__): kind for kind in KINDS}
 #: ``kubectl cluster-info dump`` prints logs between its lists.
-_LOGS: Final = re.compile(rb"^==== START logs for .*?(?:==== END logs for [^\n]*|\Z)", re.MULTILINE | re.DOTALL)
+_LOGS: Final = r"(?s)\n==== START logs for .*?(?:==== END logs for [^\n]*|\Z)"
 
 
 class NoAnswerError(QuarterdeckError):
@@ -199,13 +199,12 @@ def _documents(file: Path) -> list[Any]:
             data = stream.read(_BYTES_MAX + 1)
         if len(data) > _BYTES_MAX:
             raise ConfigError(f"{file} has more than {_BYTES_MAX} bytes")
-        if b"\0" in data[:4]:  # PowerShell writes UTF-16
-            data = decode_text(data, str(file)).encode()
-        data = _LOGS.sub(b"", data) if b"==== START" in data else data
+        # Logs may have any bytes, so they go before the decoding. Those of a dump in UTF-16 are found only after it.
+        text = re.sub(_LOGS, "", decode_text(re.sub(_LOGS.encode(), b"", data), str(file)))
         try:
-            return [parse_json(data)]
+            return [parse_json(text)]
         except ValueError:  # this parser is slower, but reads all other forms and explains errors
-            return load_yaml_documents(data, bytes_max=_BYTES_MAX)
+            return load_yaml_documents(text, bytes_max=_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error
     except DocumentError as error:  # a quoted line could belong to a Secret

@@ -124,7 +124,6 @@ def _helm_advice(chart: Path | str) -> str:
 
 
 def _documents(text: str, where: str) -> list[Any]:
-    text = text.removesuffix("\x1a")
     # The limit is for one object. A text is split only if necessary, because errors then count lines from the split.
     parts = _SEPARATOR.split(text) if len(text) > DOCUMENT_BYTES_MAX else [text]
     # Charts often repeat a key, such as a label. Helm takes the last value.

@@ -41,9 +41,10 @@ def forecast(*words, **options):
         [json.dumps({"kind": "List", "items": OBJECTS * 2}).encode()],
         [yaml.dump_all(OBJECTS).encode("utf-16")],
         [LOG.join(map(str.encode, LISTS))],
+        [LOG.decode("latin-1").join(LISTS).encode("utf-16")],
         list(map(str.encode, LISTS)),
     ],
-    ids=["list", "documents", "cluster-info", "folder"],
+    ids=["list", "documents", "cluster-info", "cluster-info in UTF-16", "folder"],
 )
 def test_all_forms_of_a_dump_are_read(tmp_path, files):
     for number, data in enumerate(files):
