@@ -28,7 +28,7 @@ from controlplane.qd.machine.contexts import contexts_of
 from controlplane.qd.machine.rotation_steps import AuthorityRotation, RotationOptions
 from controlplane.qd.machine.settings import MachineSettings, has_authority_key
 from controlplane.qd.procedures.local_sharing import share_local_cluster
-from controlplane.qd.procedures.revocation import common_names, revoke_in_cluster
+from controlplane.qd.procedures.revocation import Holder, revoke_in_cluster
 from controlplane.qd.procedures.user_roles import bind_role, namespace_of_role
 from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option
@@ -353,26 +353,29 @@ async def revoke(context: click.Context, name: str, is_machine: bool | None, dry
         raise click.UsageError(
             f"NAME must be the plain name of a user or machine, of at most {_NAME_CHARS_MAX} characters"
         )
-    found = [one for one in pki.all() if one.certificate.common_name in common_names(name, is_machine)]
+    holder = Holder.EITHER
+    if is_machine is not None:
+        holder = Holder.MACHINE if is_machine else Holder.USER
+    found = [one for one in pki.all() if one.certificate.common_name in holder.common_names(name)]
     if any(one.certificate.is_authority for one in found):
         raise click.UsageError(f"{name} is the CA: replace it with `qd certs rotate`")
-    kinds = {one.certificate.common_name != name for one in found}
-    if len(kinds) > 1:
+    holders = {Holder.USER if one.certificate.common_name == name else Holder.MACHINE for one in found}
+    if len(holders) > 1:
         raise click.UsageError(f"{name} is a user and a machine: add --user or --machine")
-    is_machine = next(iter(kinds), is_machine)
+    holder = next(iter(holders), holder)
     machine = MachineSettings.load(pki.folder.parent)
     if machine is not None and not machine.replica:
         raise ConfigError("this machine has no administrator's certificate: run this on a control-plane machine")
-    if machine is None and is_machine is None:
+    if machine is None and holder is Holder.EITHER:
         raise click.UsageError(f"0 certificates of {name} in {pki.folder}; to revoke the name, add --user or --machine")
     if not may_proceed(f"revoke all certificates of {name} for good", dry_run=dry_run, yes=yes):
         return
     if machine is not None:
-        await revoke_in_cluster(pki, machine.replicas, name, is_machine)
+        await revoke_in_cluster(pki, machine.replicas, name, holder)
         if name == ADMIN.name or name == machine.name:
             return  # the running machine needs its files, and replaces the administrator's certificate itself
     else:
-        pki.revocations().revoking(common_names(name, is_machine), SystemClock().wall_ms()).add_to(pki.revoked_names)
+        pki.revocations().revoking(holder.common_names(name), SystemClock().wall_ms()).add_to(pki.revoked_names)
         err.print(f"revoked: if no replica uses this folder, copy {pki.revoked_names} beside the ca.crt of one replica")
     for issued in found:
         try:

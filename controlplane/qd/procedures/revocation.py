@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches
+from enum import StrEnum
 from typing import Final
 
 from controlplane.base.clock import SystemClock
@@ -25,7 +26,7 @@ from controlplane.qd.terminal.common import CliSettings, err, fail
 from controlplane.transport.tls import Reloader
 
 __all__ = [
-    "common_names",
+    "Holder",
     "machine_credentials",
     "revoke_deleted_nodes",
     "revoke_in_cluster",
@@ -37,12 +38,23 @@ __all__ = [
 _SIMILARITY: Final = 0.65
 
 
-def common_names(name: str, is_machine: bool | None) -> list[str]:
-    """Return the common names of a machine or of a user. None: of both."""
-    return {True: names_of_machine(name), False: [name], None: [name, *names_of_machine(name)]}[is_machine]
+class Holder(StrEnum):
+    """What a revoked name stands for. The values appear in messages."""
+
+    MACHINE = "machine"
+    USER = "user"
+    EITHER = "any user or machine named"
+
+    def common_names(self, name: str) -> list[str]:
+        """Return the common names in the certificates of such a holder."""
+        if self is Holder.USER:
+            return [name]
+        if self is Holder.MACHINE:
+            return names_of_machine(name)
+        return [name, *names_of_machine(name)]
 
 
-async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_machine: bool | None) -> None:
+async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, holder: Holder) -> None:
     """Revoke a name in the store, and wait until all ports refuse it. Raises ApiError and ConfigError."""
     tls, clock = Reloader(pki.admin), SystemClock()
     statuses = await replica_statuses(endpoints, tls)
@@ -51,13 +63,13 @@ async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_ma
         nodes = {one.metadata.name for one in await list_objects(api, Node)}
         if name == ADMIN.name and not has_authority_key(pki.folder.parent):
             raise ConfigError("the machines could not replace that certificate: put ca.key back here")
-        has_replica = is_machine is not False and any(one.name == name for one in statuses)
+        has_replica = holder is not Holder.USER and any(one.name == name for one in statuses)
         if has_replica:
             _check_majority(name, statuses)
-        if is_machine is None and (has_replica or name in nodes):
-            is_machine = True
-        known = await _known_names(admin, tls, statuses) | nodes if is_machine is None else {name}
-        (await revoke_names(store, tls, common_names(name, is_machine), clock.wall_ms())).add_to(pki.revoked_names)
+        if holder is Holder.EITHER and (has_replica or name in nodes):
+            holder = Holder.MACHINE
+        known = await _known_names(admin, tls, statuses) | nodes if holder is Holder.EITHER else {name}
+        (await revoke_names(store, tls, holder.common_names(name), clock.wall_ms())).add_to(pki.revoked_names)
         await admin.report(f"revoked all certificates of {name}")
     await clock.sleep(SPREAD_S)
     if name not in known:
@@ -65,11 +77,10 @@ async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_ma
         if similar := get_close_matches(name, known, 1, _SIMILARITY):
             fail(f"{doubt}. Did you mean {similar[0]}? The name {name} is revoked anyway; --user skips this check")
         err.print(f"warning: {doubt}. Check the spelling")
-    kind = {True: "machine", False: "user", None: "any user or machine named"}[is_machine]
-    err.print(f"revoked all certificates of {kind} {name}", markup=False)
+    err.print(f"revoked all certificates of {holder} {name}", markup=False)
     if absent := [one.name for one, status in statuses.items() if status is None and one.name != name]:
         err.print(f"these replicas do not answer, and learn of it when they return: {', '.join(absent)}")
-    if is_machine:
+    if holder is Holder.MACHINE:
         err.print("it could join again if it has a valid token: see `qd token list`")
     if has_replica:
         err.print(f"a control-plane replica has the CA's key, so also run: qd member remove {name}; qd certs rotate")
