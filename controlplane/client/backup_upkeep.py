@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.formats.wording import counted
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.client.restic.command import Restic, ResticError, begin_step
@@ -61,7 +62,7 @@ async def _read_samples(
     # Backups may run meanwhile: restic lists the snapshots before the indexes, and accepts packs without an index.
     progress = begin_step("checking the repository", tell)
     await restic.run("check", "--no-lock", f"--read-data-subset={_CHECKED}", progress=progress)
-    return f"read {size_text(read_bytes)} of {count} volume{'s' * (count != 1)}, and checked the repository"
+    return f"read {size_text(read_bytes)} of {counted(count, 'volume')}, and checked the repository"
 
 
 async def _read_sample(restic: Restic, volume: SavedVolume, rand: Rand, progress: Callable[[str], None]) -> int:

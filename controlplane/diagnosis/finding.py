@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
+from controlplane.base.formats.wording import some_of
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 
 __all__ = ["ClusterFinding", "encodable", "listed"]
@@ -83,5 +84,5 @@ def encodable(text: str) -> str:
 def listed(names: Sequence[str]) -> str:
     """Join names for a sentence: ``r1, r2 and r3``. A long list is cut short."""
     if len(names) > _LISTED_MAX:
-        return f"{', '.join(names[:_LISTED_MAX])} and {len(names) - _LISTED_MAX} more"
+        return some_of(names, _LISTED_MAX)
     return names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.formats.text import printable
+from controlplane.base.formats.wording import some_of
 from controlplane.kube.pod_moves import REBALANCE
 from controlplane.recovery.carry_over import is_condition
 from controlplane.recovery.installation import KEPT, Installation
@@ -95,5 +96,4 @@ def _api_address(installation: Installation) -> str:
 
 def _names(names: Iterable[str]) -> _Shown:
     ordered = sorted(names)
-    more = f" and {len(ordered) - _NAMES_MAX} more" if len(ordered) > _NAMES_MAX else ""
-    return _Shown(", ".join(ordered[:_NAMES_MAX]) + more or "none", ordered)
+    return _Shown(some_of(ordered, _NAMES_MAX) or "none", ordered)

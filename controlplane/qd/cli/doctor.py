@@ -11,6 +11,7 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.formats.text import printable
+from controlplane.base.formats.wording import counted
 from controlplane.base.processes.options import split_address
 from controlplane.qd.cli.bundle import write_bundle
 from controlplane.qd.doctor.check import CheckReport, Host, MachineRole
@@ -66,7 +67,9 @@ async def doctor(
         for line in _lines(*result):
             lines.append(line)
             click.echo(line, err=output == "json")
-    summary = f"{problems or 'no'} problem{'' if problems == 1 else 's'} on this machine; for the cluster: qd status"
+    summary = (
+        f"{counted(problems, 'problem') if problems else 'no problems'} on this machine; for the cluster: qd status"
+    )
     print_report(output, {"problems": problems, "checks": reports}, summary)
     if bundle is not None:
         missing = await write_bundle(bundle, _of_folder(settings, folder), folder, "\n".join(lines))

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from controlplane.base.formats.wording import counted, some_of
 from controlplane.diagnosis.workload import natural
-from controlplane.qd.console.rows import BAD, GOOD, IDLE, UNSURE, Row, counted
+from controlplane.qd.console.rows import BAD, GOOD, IDLE, UNSURE, Row
 from controlplane.qd.console.services import API_SERVICE, ENDPOINTS_UNKNOWN
 
 __all__ = ["applications_view", "unknown"]
@@ -64,4 +65,4 @@ def _view(serve: str, state: str, why: str) -> dict[str, Any]:
 def _named(rows: Sequence[Row]) -> str:
     """Name the first applications. A Service and its workload often have the same name."""
     names = sorted({row["name"].removeprefix("default/") for row in rows}, key=natural)
-    return ", ".join(names[:_NAMED_MAX]) + (f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else "")
+    return some_of(names, _NAMED_MAX)

@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from controlplane.base.formats.wording import counted
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.qd.console.pod_health import PodHealth
-from controlplane.qd.console.rows import BAD, GOOD, IDLE, MESSAGE_CHARS_MAX, UNSURE, Row, counted
+from controlplane.qd.console.rows import BAD, GOOD, IDLE, MESSAGE_CHARS_MAX, UNSURE, Row
 
 __all__ = ["Server", "job_row", "server_row", "wanted_pods"]
 

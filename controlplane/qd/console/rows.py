@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from controlplane.diagnosis.workload import natural
 
-__all__ = ["BAD", "GOOD", "IDLE", "MESSAGE_CHARS_MAX", "UNSURE", "URGENCY", "Row", "counted", "limited"]
+__all__ = ["BAD", "GOOD", "IDLE", "MESSAGE_CHARS_MAX", "UNSURE", "URGENCY", "Row", "limited"]
 
 #: A JSON object with at least a ``name`` and a ``state``.
 Row = dict[str, Any]
@@ -31,8 +31,3 @@ def limited(rows: Iterable[Row], most: int) -> dict[str, Any]:
         "more": len(urgent[most:]),
         "more_bad": sum(row["state"] == BAD for row in urgent[most:]),
     }
-
-
-def counted(count: int, noun: str) -> str:
-    """Return ``1 pod`` or ``2 pods``."""
-    return f"{count} {noun}{'s' * (count != 1)}"

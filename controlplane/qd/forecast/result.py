@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from controlplane.base.formats.wording import some_of
+
 __all__ = ["Effect", "Forecast", "PlaceForecast", "Severity", "some"]
 
 _NAMES_MAX: Final = 3
@@ -81,5 +83,5 @@ class Forecast:
 
 
 def some(names: Sequence[str], most: int = _NAMES_MAX) -> str:
-    """The first names, and the number of the others."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+    """Call ``some_of`` with the usual limit of a forecast."""
+    return some_of(names, most)

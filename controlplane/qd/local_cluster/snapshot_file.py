@@ -1,5 +1,4 @@
-"""Re-exports functions for snapshot files. Programs such as ``chaos`` may import ``controlplane.local``, but not the
-packages below it."""
+"""Re-exports functions for snapshot files, because ``chaos`` may import ``qd`` but not ``recovery`` or ``store``."""
 
 from __future__ import annotations
 

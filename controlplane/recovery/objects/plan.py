@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import Code, ConfigError
+from controlplane.base.formats.wording import some_of
 from controlplane.client import ApiClient, ApiError, ConflictError, InvalidError, NotFoundError, UnavailableError
 from controlplane.client.backup_objects import VOLUMES, list_objects
 from controlplane.client.storage_objects import read
@@ -57,7 +58,7 @@ class ObjectStep:
     live_uid: str = ""
 
     def __str__(self) -> str:
-        details = "; ".join(filter(None, [some_of([path for path, _, _ in self.fields]), *self.notes]))
+        details = "; ".join(filter(None, [some_of([path for path, _, _ in self.fields], _NAMED_MAX), *self.notes]))
         return f"{self.action} {self.which}" + (f": {details}" if details else "")
 
 
@@ -86,7 +87,8 @@ class ObjectPlan:
         for which, why in sorted(self.left_out.items()):
             groups[which.kind.lower(), why].append(which.name)
         for (kind, why), names in groups.items():
-            named = f"{len(names)} events" if kind == "event" else some_of([f"{kind}/{name}" for name in names])
+            labels = [f"{kind}/{name}" for name in names]
+            named = f"{len(names)} events" if kind == "event" else some_of(labels, _NAMED_MAX)
             yield f"leave out {named}: {why}"
         yield from (f"! {problem}" for problem in self.problems)
 
@@ -104,10 +106,6 @@ class ObjectPlan:
         obj = manifests.wanted(step.which, step.saved, live)
         obj.metadata.ownerReferences.extend(self.references(step))
         return obj
-
-
-def some_of(names: Sequence[str]) -> str:
-    return ", ".join(names[:_NAMED_MAX]) + (f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else "")
 
 
 async def find_live(client: ApiClient, which: ObjectId, info: KindInfo) -> Any | None:

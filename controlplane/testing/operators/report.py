@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from controlplane.base.formats.text import printable
+from controlplane.base.formats.wording import counted
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.records import Harm, OperatorCall
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
@@ -173,9 +174,9 @@ def verdict_line(result: SweepResult) -> str:
     extent = f"{tried} of {len(result.trials)} trials in {result.seconds:.0f} s"
     if undecided := counts[TrialStatus.UNDECIDED]:
         extent += f", {undecided} more undecided"
-    warned = f"{len(result.warnings)} warning{'s' * (len(result.warnings) > 1)} about the runs without faults"
+    warned = f"{counted(len(result.warnings), 'warning')} about the runs without faults"
     if found:
-        return f"FAIL: {found} finding{'s' * (found > 1)}; {extent}" + (f"; {warned}" if result.warnings else "")
+        return f"FAIL: {counted(found, 'finding')}; {extent}" + (f"; {warned}" if result.warnings else "")
     if result.exit_code == 0:
         return "PASS: no finding" + (f", but {warned}" if result.warnings else "") + f"; {extent}"
     if result.no_work:

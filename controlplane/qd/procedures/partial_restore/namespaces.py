@@ -10,6 +10,7 @@ from typing import Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, NotCoveredError
+from controlplane.base.formats.wording import some_of
 from controlplane.client import EtcdClient
 from controlplane.client.backup_objects import CLAIMS, read_settings
 from controlplane.client.storage_objects import read
@@ -21,14 +22,7 @@ from controlplane.qd.procedures.volumes.choice import BackupChoice, newest_backu
 from controlplane.qd.terminal.common import Client, CliSettings, err
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.objects.history import ClusterHistory, RunningCluster, SavedState
-from controlplane.recovery.objects.plan import (
-    find_live,
-    is_deleted,
-    is_retained,
-    names_foreign_volume,
-    some_of,
-    volume_id,
-)
+from controlplane.recovery.objects.plan import find_live, is_deleted, is_retained, names_foreign_volume, volume_id
 from controlplane.recovery.objects.selection import CLAIM, history_owner, in_namespace, why_left_out
 from controlplane.recovery.objects.undo import UndoRecord
 from controlplane.recovery.place import BackupPlace, keys_of
@@ -41,6 +35,7 @@ _ARCHIVE_S: Final = 3.0
 #: The search for deleted objects ends after this time, or after this many finds.
 _SEARCH_S: Final = 20.0
 _DELETIONS_MAX: Final = 3
+_NAMED_MAX: Final = 5
 
 
 async def open_history(cli: CliSettings, client: Client, encryption_config: Path | None) -> ClusterHistory:
@@ -121,7 +116,7 @@ def find_deletions(
                 return gone <= _lasting(one.contents, namespace)
 
             moment = moment_text(history.last_with(has_all, found, without_ms)[0])
-            names = some_of([str(which._replace(namespace="")) for which in sorted(gone)])
+            names = some_of([str(which._replace(namespace="")) for which in sorted(gone)], _NAMED_MAX)
             lines.append(f"deleted earlier: {names}; to restore the last state before that, add --to-time {moment}")
             known |= gone
         without_ms = found[0]

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.wording import counted
 from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, moment_text, size_text
 from controlplane.kube.volume_lineage import earlier_volumes, has_restored_files
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
@@ -164,7 +165,7 @@ class BackupChoice:
             for last in backups:
                 first = next(one for one in self.backups if one.volume == last.volume)
                 span = " to ".join(dict.fromkeys(moment_text(one.time_ms) for one in (first, last)))
-                files = f"{last.files} file{'' if last.files == 1 else 's'}"
+                files = counted(last.files, "file")
                 lines.append(f"  {last.volume}: {span}; at the end {size_text(last.size_bytes)} in {files}")
         return AmbiguousRestoreError("\n".join(lines), choices)
 
