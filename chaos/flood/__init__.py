@@ -5,7 +5,7 @@ Start with ``generators``, which starts and stops these processes, and defines t
 - ``__main__`` is the program of a generator. It runs the clients of one order.
 - ``clients`` has what one client does: repeat a request, or keep a watch or a node's session open.
 - ``tenant`` creates the service accounts and objects that the clients use.
-- ``h2client``, ``http1`` and ``kube`` are cheap clients, which the benchmarks use too.
+- ``http1`` and ``kube`` are cheap clients, which the benchmarks use too.
 - ``handshakes`` gives these clients the same cost of TLS on every machine.
 - ``simulated_agent`` runs the real agent's session for a node without containers.
 - ``dns`` finds the DNS server of a node, and builds queries.

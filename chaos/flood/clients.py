@@ -18,15 +18,17 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from chaos.flood import dns, h2client, http1, tenant
+from chaos.flood import dns, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
 from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.simulated_agent import SimulatedAgent, credentials_of_node
 from controlplane.base.clock import run_until_first
+from controlplane.base.errors import Code, StatusError
 from controlplane.base.processes.options import split_address
 from controlplane.base.timing.backoff import Backoff
 from controlplane.client.etcd_client import prefix_end
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
+from controlplane.transport.h2.client import ClientConnection
 
 __all__ = ["BEHAVIOURS", "Crowd"]
 
@@ -39,8 +41,7 @@ _SESSION_CHECK_S: Final = 0.5
 #: A careless resolver repeats its query after this time.
 _DNS_RETRY_S: Final = 0.1
 _VALUE: Final = "x" * 50_000
-#: The gRPC statuses ResourceExhausted and Unavailable.
-_GRPC_OVERLOAD: Final = ("8:", "14:")
+_GRPC_OVERLOAD: Final = (Code.RESOURCE_EXHAUSTED, Code.UNAVAILABLE)
 _OK, _UNAUTHORIZED, _TOO_MANY_REQUESTS = 200, 401, 429
 _MERGE_PATCH: Final = "Content-Type: application/merge-patch+json\r\n"
 _ONLY_CHANGES: Final = "watch=1&sendInitialEvents=false&resourceVersionMatch=NotOlderThan"
@@ -188,18 +189,24 @@ async def _call(method: str, request_of: Callable[[int], bytes], crowd: Crowd, n
     request = request_of(number)
 
     async def connection(endpoint: str) -> None:
-        async with asyncio.timeout(_REQUEST_S):
-            client = await h2client.connect(endpoint, crowd.tls)
-        with closing(client):
-            while not client.closed.done():
+        with closing(ClientConnection(endpoint, crowd.tls)) as client:
+            # `connect` would give up sooner, and hide whether the connection was refused.
+            async with asyncio.timeout(_REQUEST_S):
+                loop = asyncio.get_running_loop()
+                await loop.create_connection(lambda: client, *split_address(endpoint), ssl=crowd.tls)
+            headers = client.request_headers(f"/etcdserverpb.KV/{method}", ())
+            while not client.refusal:
                 try:
                     async with asyncio.timeout(_REQUEST_S):
-                        await client.unary(f"/etcdserverpb.KV/{method}", request)
-                except h2client.CallFailedError as error:
-                    if str(error).startswith(_GRPC_OVERLOAD):
+                        call = client.open(headers)
+                        call.send(request, is_last=True)
+                        while await call.read():
+                            pass
+                except StatusError as error:
+                    if error.code in _GRPC_OVERLOAD and not client.refusal:
                         crowd.tally.refused += 1
                     else:
-                        crowd.fail(str(error))
+                        crowd.fail(error.message)
                     await asyncio.sleep(crowd.order.retry_s or _PAUSE_S)
                 else:
                     crowd.tally.answered += 1

@@ -89,7 +89,7 @@ class UrlUser:
                         return via, ""
                 via, sock = self._socket(via)
                 if (url := self.client.url).scheme == "grpc":
-                    health = await self.client.open(lambda: HealthConnection(url.raw_authority, "http"), sock)
+                    health = await self.client.open(lambda: HealthConnection(url.raw_authority, None), sock)
                     await health.check(url.path.removeprefix("/"), self.slow_s * (part == SLOW))
                 else:
                     await self._exchange(part, place, via, await self.client.connect(sock))
