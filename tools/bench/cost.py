@@ -24,12 +24,12 @@ from pathlib import Path
 
 import psutil
 
-from chaos.flood.h2client import connect
 from controlplane.pb.etcd import rpc_pb2
 from tools.bench.checkperf import check_perf
 from tools.bench.load import closed_loop, put_of
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.harness.cluster import STATUS
+from tools.harness.h2client import connect
 
 __all__ = ["Cost", "main", "measure"]
 

@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from chaos.flood.h2client import CallFailedError, H2Client, connect
 from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.pb.etcd import rpc_pb2
 from tools.harness.cluster import PUT
+from tools.harness.h2client import CallFailedError, H2Client, connect
 from tools.harness.writer import TimedWriter
 
 __all__ = ["longest_gap"]

@@ -18,10 +18,10 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from chaos.flood.h2client import H2Client, connect
 from controlplane.pb.etcd import rpc_pb2
 from tools.bench.peers import RANGE
 from tools.harness.cluster import PUT
+from tools.harness.h2client import H2Client, connect
 
 __all__ = [
     "Call",

@@ -4,4 +4,5 @@
 - ``writer`` writes during a fault, and reports gaps, failed writes and lost writes.
 - ``logs`` collects the logs of all processes, to search them for tracebacks.
 - ``waiting`` polls a condition with a time limit.
+- ``h2client`` is the gRPC client of the benchmarks, which needs no task for a call.
 """

@@ -17,13 +17,13 @@ from functools import partial
 from typing import Final
 
 from chaos.cluster.cluster import run_in_thread
-from chaos.flood.h2client import CallFailedError, connect
 from controlplane.base.clock import run_until_first
 from controlplane.client import EtcdClient
 from controlplane.client.operator_client import leader_of
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.qd.local_cluster.cluster import LocalCluster
+from tools.harness.h2client import CallFailedError, connect
 from tools.harness.waiting import HarnessError, until
 
 __all__ = ["OWN", "PUT", "STATUS", "ClusterUnderTest", "CommandResult", "tls_for_grpc"]

@@ -15,12 +15,12 @@ from typing import cast
 import pytest
 from hpack import Encoder
 
-from chaos.flood.h2client import CallFailedError, _Call, connect
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.integration.etcd_rig import Ours, ours
 from tools.bench import load
 from tools.bench.peers import RANGE
 from tools.harness.cluster import PUT
+from tools.harness.h2client import CallFailedError, _Call, connect
 
 
 @dataclass
