@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
-from xml.etree import ElementTree as ET
+from xml.etree.ElementTree import Element
 
-from chaos.causes import AppResult, explain, is_app_run
+from chaos.causes import AppResult, AppTrial, explain, is_app_run
 from chaos.history import History, load
 from chaos.judge.findings import Finding, Verdict
-from chaos.judge.verdict import Report, judge_history
+from chaos.judge.verdict import Report, TrialReport, judge_history
 from chaos.report.app import cause_text
 from chaos.report.dependencies import dependency_text
-from chaos.report.text import as_dict
+from chaos.report.text import as_dict, name_of
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.private_files import write_private_text
+from controlplane.base.formats.junit import junit_document, junit_suite
+from controlplane.base.formats.markup import element
 
 __all__ = ["junit", "write_all"]
 
@@ -79,94 +80,61 @@ def _logs(folder: Path) -> Mapping[str, str]:
 # neither a failure nor a pass.
 
 
-#: Characters that XML 1.0 does not allow, not even escaped.
-_FORBIDDEN: Final = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-
-
 def junit(report: Report, history: History | None = None) -> str:
     """Return the report as JUnit XML. With the history of an application's run, each trial is one test case, whose
     failure has the causes."""
-    suites = ET.Element("testsuites", name="quarterdeck chaos")
-    result = explain(report, history) if history is not None and is_app_run(history) else None
-    if result is not None:
-        _app_suite(suites, result)
-    for trial in report.trials if result is None else ():
-        name = trial.experiment if trial.n == 1 else f"{trial.experiment} #{trial.n}"
-        suite = _suite(suites, name, trial.findings, time_s=trial.duration_s)
-        for key, value in (("seed", trial.seed), ("title", trial.title)):
-            if value:
-                properties = suite.find("properties")
-                if properties is None:
-                    properties = ET.Element("properties")
-                    suite.insert(0, properties)
-                ET.SubElement(properties, "property", name=key, value=_clean(value))
-    _suite(suites, "the whole history", report.findings)
-    ET.indent(suites)
-    return '<?xml version="1.0" encoding="UTF-8"?>\n' + ET.tostring(suites, encoding="unicode") + "\n"
+    if history is not None and is_app_run(history):
+        suites = [_app_suite(explain(report, history))]
+    else:
+        suites = [_trial_suite(trial) for trial in report.trials]
+    whole = junit_suite("the whole history", *(_rule_case("the whole history", one) for one in report.findings))
+    return junit_document(*suites, whole, name="quarterdeck chaos")
 
 
-def _app_suite(suites: ET.Element, result: AppResult) -> None:
-    verdicts = [trial.verdict for trial in result.trials]
-    suite = ET.SubElement(
-        suites,
-        "testsuite",
-        name="the application",
-        tests=str(len(verdicts) + len(result.left_out)),
-        failures=str(verdicts.count(Verdict.FAIL)),
-        errors=str(verdicts.count(Verdict.INCONCLUSIVE)),
-        skipped=str(len(result.left_out) + sum(trial.hit_no_pod for trial in result.trials)),
-        time=f"{sum(trial.duration_s for trial in result.trials):.3f}",
+def _trial_suite(trial: TrialReport) -> Element:
+    name = name_of(trial)
+    facts = {"seed": trial.seed, "title": trial.title}
+    properties = [element("property", name=key, value=value) for key, value in facts.items() if value]
+    cases = [_rule_case(name, finding) for finding in trial.findings]
+    return junit_suite(
+        name, element("properties", *properties) if properties else None, *cases, time_s=trial.duration_s
     )
-    for trial in result.trials:
-        name, time = _clean(f"{trial.fault} {trial.subject}"), f"{trial.duration_s:.3f}"
-        case = ET.SubElement(suite, "testcase", classname=_clean(trial.fault), name=name, time=time)
-        numbers = f"downtime {trial.downtime_s:.1f} s, {trial.failed} of {trial.requests} requests failed"
-        numbers += "".join(
-            _clean(f"; {dependency_text(one)}") for one in result.dependencies if one.subject == trial.subject
-        )
-        if trial.verdict is Verdict.FAIL:
-            message, kind = "; ".join(cause.title for cause in trial.causes), trial.causes[0].id
-            text = "\n\n".join([numbers, *map(cause_text, trial.causes)])
-            ET.SubElement(case, "failure", message=message, type=kind).text = _clean(text)
-        elif trial.verdict is Verdict.INCONCLUSIVE:
-            ET.SubElement(case, "error", message=_clean(trial.doubt), type="INCONCLUSIVE").text = numbers
-        elif trial.hit_no_pod:
-            ET.SubElement(case, "skipped", message="the fault hit no pod of the application")
-        else:
-            ET.SubElement(case, "system-out").text = numbers
-    for item in map(_clean, result.left_out):
-        case = ET.SubElement(suite, "testcase", classname="left out", name=item, time="0")
-        ET.SubElement(case, "skipped", message=item)
+
+
+def _rule_case(suite: str, finding: Finding) -> Element:
+    said = "\n".join([*([finding.note] if finding.note else []), *finding.violations])
+    if finding.verdict is Verdict.FAIL:
+        message = f"{finding.violated} violations in {finding.checked} checked"
+        outcome = element("failure", said, message=message, type="FAIL")
+    elif finding.verdict is Verdict.INCONCLUSIVE:
+        outcome = element("error", said, message=finding.note or "too little to tell", type="INCONCLUSIVE")
+    else:
+        outcome = element("system-out", finding.note) if finding.note else None
+    return element("testcase", outcome, classname=suite, name=finding.rule, time=0)
+
+
+def _app_suite(result: AppResult) -> Element:
+    cases = [_app_case(result, trial) for trial in result.trials]
+    for item in result.left_out:
+        cases.append(element("testcase", element("skipped", message=item), classname="left out", name=item, time=0))
     labelled = {"Warning": result.warnings, "Not tested": result.untested, "On Kubernetes": result.kubernetes}
-    if notes := [f"{label}: {one}" for label, own in labelled.items() for one in own]:
-        ET.SubElement(suite, "system-out").text = _clean("\n".join(notes))
+    notes = [f"{label}: {one}" for label, own in labelled.items() for one in own]
+    output = element("system-out", "\n".join(notes)) if notes else None
+    return junit_suite("the application", *cases, output, time_s=sum(trial.duration_s for trial in result.trials))
 
 
-def _suite(suites: ET.Element, name: str, findings: Iterable[Finding], *, time_s: float = 0.0) -> ET.Element:
-    findings = list(findings)
-    count = {verdict: sum(1 for finding in findings if finding.verdict is verdict) for verdict in Verdict}
-    suite = ET.SubElement(
-        suites,
-        "testsuite",
-        name=_clean(name),
-        tests=str(len(findings)),
-        failures=str(count[Verdict.FAIL]),
-        errors=str(count[Verdict.INCONCLUSIVE]),
-        time=f"{time_s:.3f}",
-    )
-    for finding in findings:
-        case = ET.SubElement(suite, "testcase", classname=_clean(name), name=_clean(finding.rule), time="0")
-        said = "\n".join([*([finding.note] if finding.note else []), *finding.violations])
-        if finding.verdict is Verdict.FAIL:
-            message = f"{finding.violated} violations in {finding.checked} checked"
-            ET.SubElement(case, "failure", message=message, type="FAIL").text = _clean(said)
-        elif finding.verdict is Verdict.INCONCLUSIVE:
-            message = finding.note or "too little to tell"
-            ET.SubElement(case, "error", message=_clean(message), type="INCONCLUSIVE").text = _clean(said)
-        elif finding.note:
-            ET.SubElement(case, "system-out").text = _clean(finding.note)
-    return suite
-
-
-def _clean(text: str) -> str:
-    return _FORBIDDEN.sub("\ufffd", text)
+def _app_case(result: AppResult, trial: AppTrial) -> Element:
+    numbers = f"downtime {trial.downtime_s:.1f} s, {trial.failed} of {trial.requests} requests failed"
+    numbers += "".join(f"; {dependency_text(one)}" for one in result.dependencies if one.subject == trial.subject)
+    if trial.verdict is Verdict.FAIL:
+        message = "; ".join(cause.title for cause in trial.causes)
+        text = "\n\n".join([numbers, *map(cause_text, trial.causes)])
+        outcome = element("failure", text, message=message, type=trial.causes[0].id)
+    elif trial.verdict is Verdict.INCONCLUSIVE:
+        outcome = element("error", numbers, message=trial.doubt, type="INCONCLUSIVE")
+    elif trial.hit_no_pod:
+        outcome = element("skipped", message="the fault hit no pod of the application")
+    else:
+        outcome = element("system-out", numbers)
+    name = f"{trial.fault} {trial.subject}"
+    return element("testcase", outcome, classname=trial.fault, name=name, time=f"{trial.duration_s:.3f}")

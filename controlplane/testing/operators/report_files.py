@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from typing import Final
-from xml.etree.ElementTree import Element, tostring
+from xml.etree.ElementTree import Element
 
+from controlplane.base.formats.junit import junit_document, junit_suite
 from controlplane.base.formats.markup import document, element
 from controlplane.base.formats.text import printable
 from controlplane.testing.operators.report import (
@@ -155,14 +156,6 @@ def junit_report(result: SweepResult, replay: Replay) -> str:
     if result.exit_code == 2:
         error = element("error", message=printable(verdict_line(result)))
         cases.append(element("testcase", error, classname="all", name="verdict"))
-    counts = {
-        name: sum(case.find(tag) is not None for case in cases)
-        for name, tag in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped"))
-    }
     lines = [verdict_line(result), *warning_lines(result), *remarks(result), roles_yaml(result.permissions)]
     output = element("system-out", printable("\n".join(lines), keep="\n"))
-    suite = element(
-        "testsuite", *cases, output, name="qd operator test", tests=len(cases), time=f"{result.seconds:.1f}", **counts
-    )
-    text = tostring(element("testsuites", suite), encoding="unicode")
-    return '<?xml version="1.0" encoding="utf-8"?>\n' + re.sub("[\ufffe\uffff]", "?", text) + "\n"
+    return junit_document(junit_suite("qd operator test", *cases, output, time_s=result.seconds))
