@@ -18,6 +18,7 @@ from chaos.cluster.driver import ClusterDriver
 from chaos.cluster.machine_cluster import require_machines
 from chaos.cluster.target import TargetUrl
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.processes.options import split_address
 
 __all__ = ["gateway", "qd_environment"]
 
@@ -53,7 +54,7 @@ async def gateway(driver: ClusterDriver, first: TargetUrl | None, locate: Locate
 
     with closing(await listen(partial(_proxy, driver, locate))) as proxy, closing(await listen(forward)) as direct:
         through, address = (f"127.0.0.1:{one.sockets[0].getsockname()[1]}" for one in (proxy, direct))
-        own = ",".join(dict.fromkeys(["127.0.0.1", *(one.rpartition(":")[0] for one in driver.spec.endpoints)]))
+        own = ",".join(dict.fromkeys(["127.0.0.1", *(split_address(one)[0] for one in driver.spec.endpoints)]))
         proxies = {"http_proxy": f"http://{through}", "https_proxy": f"http://{through}", "no_proxy": own}
         proxies |= {name.upper(): value for name, value in proxies.items()}
         try:

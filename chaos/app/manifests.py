@@ -14,6 +14,7 @@ from chaos.app.exports import is_derived, is_exported, strip_assigned
 from chaos.app.hooks import events_of, is_deleted_after_success, stages_of
 from chaos.cluster.target import WorkloadName
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.wording import some_of
 from controlplane.kube.encoding.envelope import message_of
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at
@@ -145,7 +146,7 @@ def key_of(manifest: Manifest) -> str:
 
 def some(names: Sequence[str]) -> str:
     """Join the first three names, and count the others."""
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
+    return some_of(names, 3)
 
 
 def application_of(

@@ -17,6 +17,7 @@ from chaos.history import Op
 from chaos.judge.availability import Window
 from chaos.judge.objects import POD_LABELS, RecordedWorkload
 from chaos.judge.urls import only_client
+from controlplane.base.formats.wording import counted
 
 __all__ = ["commonest_error", "is_dispensable", "probe_kills", "request_causes"]
 
@@ -95,7 +96,7 @@ def _bursts(failures: Sequence[Op]) -> list[list[Op]]:
 
 
 def _failed(failures: Sized) -> str:
-    return f"{len(failures)} request{'s' * (len(failures) != 1)} failed"
+    return f"{counted(len(failures), 'request')} failed"
 
 
 # -- no Ready pod ------------------------------------------------------------------------------------------------------

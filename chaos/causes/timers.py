@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from chaos.causes.cause import short
 from chaos.causes.scene import Scene
+from controlplane.base.formats.wording import some_of
 
 __all__ = ["kubernetes_notes"]
 
@@ -30,7 +31,7 @@ def kubernetes_notes(scenes: Sequence[Scene]) -> list[str]:
     if exposed:
         notes.append(
             "SIGTERM does not wait until a pod has left the endpoints, so rollouts and drains may fail requests "
-            f"without a preStop sleep: {_named(exposed)}."
+            f"without a preStop sleep: {some_of(sorted(exposed), _NAMED_MAX)}."
         )
     bridged = {
         short(name)
@@ -42,10 +43,6 @@ def kubernetes_notes(scenes: Sequence[Scene]) -> list[str]:
     if bridged:
         notes.append(
             "Ending pods stop sooner, so a rollout or a drain that leaves no Ready pod may fail there. Here they "
-            f"served until their replacements were Ready: {_named(bridged)}."
+            f"served until their replacements were Ready: {some_of(sorted(bridged), _NAMED_MAX)}."
         )
     return notes
-
-
-def _named(names: Collection[str]) -> str:
-    return ", ".join(sorted(names)[:_NAMED_MAX]) + f" and {len(names) - _NAMED_MAX} more" * (len(names) > _NAMED_MAX)

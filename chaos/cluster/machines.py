@@ -29,6 +29,7 @@ from chaos.cluster.undo import FaultError
 from chaos.releases import qd_script
 from controlplane.base.files.atomic_files import replace_file
 from controlplane.base.files.directories import unmount_below
+from controlplane.base.host.mount_table import read_mounts
 from controlplane.local.ports import free_port
 from controlplane.local.processes import Processes
 from controlplane.local.procfs import boot_id, catches
@@ -51,6 +52,8 @@ _WITH_BOOT_ID: Final = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exe
 _WITH_UNITS: Final = (
     'mount --bind "$0" /etc/systemd && { [ ! -d /run/systemd ] || mount -t tmpfs tmpfs /run/systemd; } && exec "$@"'
 )
+#: A device as MAJOR:MINOR, and a path in its file system.
+type _MountSource = tuple[str, Path]
 
 
 def qd_program() -> Path:
@@ -381,44 +384,44 @@ class Machines:
             int(pid) for pid in subprocess.run(listing, capture_output=True, text=True, check=False).stdout.split()
         ]
         children: dict[int, list[int]] = {}
-        marks = self._marks_of_pods(name)
+        pod_folders = self._pod_folders(name)
         for process in psutil.process_iter(["ppid", "status"]):
             if process.info["status"] != psutil.STATUS_ZOMBIE:
                 children.setdefault(process.info["ppid"], []).append(process.pid)
-                found += [process.pid] if _is_pod(process.pid, marks) else []
+                found += [process.pid] if _is_pod(process.pid, pod_folders) else []
         for pid in found:  # the list grows meanwhile
             found += children.pop(pid, []) if pid != os.getpid() else []
         return [str(pid) for pid in dict.fromkeys(found)]
 
-    def _marks_of_pods(self, name: str) -> list[str]:
-        """Return texts of which one is in the mount table of each pod of the machine."""
-        top = _mount_source(self.folder)
-        marks = [f"{top}/{name}/node/pods/", f"{top}/{name}-lib/quarterdeck/node/pods/"]
+    def _pod_folders(self, name: str) -> list[_MountSource]:
+        """Return the folders from one of which each pod of the machine has a mount."""
+        device, top = _mount_source(self.folder)
+        folders = [(device, top / name / "node/pods"), (device, top / f"{name}-lib/quarterdeck/node/pods")]
         if os.path.ismount(self.folder / name):
-            device = (self.folder / name).stat().st_dev
-            marks.append(f" {os.major(device)}:{os.minor(device)} /node/pods/")
-        return marks
+            disk = (self.folder / name).stat().st_dev
+            folders.append((f"{os.major(disk)}:{os.minor(disk)}", Path("/node/pods")))
+        return folders
 
 
-def _mount_source(folder: Path) -> str:
+def _mount_source(folder: Path) -> _MountSource:
     """Return the device and the path with which a mount table shows a bind mount of this folder. The whole path is
     needed, because the machines of another run have the same names, and often the same parent folders."""
-    path = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", str(folder.resolve()))
-    mounts = (line.split(" ")[2:5] for line in Path("/proc/self/mountinfo").read_text().splitlines())
-    above = [one for one in mounts if Path(path).is_relative_to(one[2])]
-    device, root, place = max(reversed(above), key=lambda one: len(one[2]))
-    return f" {device} {Path(root, Path(path).relative_to(place))}".rstrip("/")
+    path = folder.resolve()
+    above = [mount for mount in read_mounts() if path.is_relative_to(mount.mount_point)]
+    nearest = max(reversed(above), key=lambda mount: len(mount.mount_point))
+    return nearest.device, Path(nearest.root, path.relative_to(nearest.mount_point))
 
 
-def _is_pod(pid: int, marks: Sequence[str]) -> bool:
+def _is_pod(pid: int, folders: Sequence[_MountSource]) -> bool:
     if procs.MARKER not in procs.environment_of(pid):
         return False
     try:
-        mounts = Path(f"/proc/{pid}/mountinfo").read_text().splitlines()
+        mounts = read_mounts(Path(f"/proc/{pid}"))
     except OSError:  # the process has ended
         return False
-    sources = "".join(f" {' '.join(line.split()[2:4])}" for line in mounts)
-    return any(mark in sources for mark in marks)
+    return any(
+        mount.device == device and folder in Path(mount.root).parents for mount in mounts for device, folder in folders
+    )
 
 
 def _link(name: str) -> str:

@@ -30,7 +30,7 @@ def plan_group(root: Path, group: Mapping[str, JSON]) -> dict[str, str]:
     and its line ``nodes`` at both times. Raises ConfigError if the file is invalid."""
     keys, before = read_settings_file(root / SETTINGS), _text(root / SETTINGS)
     # The provider reads a value as it is spelled, so `region: 1.10` must not become 1.1.
-    written = load_settings(read_text(root / SETTINGS).removesuffix("\x1a"), as_written=True)
+    written = load_settings(read_text(root / SETTINGS), as_written=True)
     others = {key: written[key] for key in keys}
     users = _line(others.pop("nodes")) if "nodes" in others else ""
     ours = f"{_line(group)}  # set by an experiment; `qd chaos heal` restores this file"

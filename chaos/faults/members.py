@@ -21,6 +21,7 @@ from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError
 from chaos.faults.disks import until_dead
 from chaos.faults.fault import Fault, known
 from chaos.faults.process import start
+from chaos.workload import fetch
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
@@ -324,16 +325,7 @@ async def _replica_serves(cluster: TestCluster, name: str) -> bool:
 async def _agent_serves(cluster: TestCluster, name: str) -> bool:
     """Report whether the agent's /readyz succeeds: it has a session, and its proxy serves again."""
     host, port = split_address(cluster.local.node(name).metrics)
-    try:
-        async with asyncio.timeout(1.0):
-            reader, writer = await asyncio.open_connection(host, port)
-            try:
-                writer.write(b"GET /readyz HTTP/1.0\r\n\r\n")
-                return b" 200 " in await reader.readline()
-            finally:
-                writer.close()
-    except OSError, TimeoutError:
-        return False
+    return await fetch(host, port, path="/readyz", timeout_s=1.0) is None
 
 
 def _one_replica(fault: str, cluster: TestCluster, targets: Sequence[str]) -> str:

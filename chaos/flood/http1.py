@@ -14,6 +14,8 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
+from controlplane.base.processes.options import split_address
+
 __all__ = ["Done", "Http1Client", "connect"]
 
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
@@ -110,7 +112,7 @@ class Http1Client(asyncio.Protocol):
 
 async def connect(endpoint: str, tls: ssl.SSLContext | None = None, fields: str = "") -> Http1Client:
     """Open a connection. ``fields`` has the header lines of every request, each with its line end."""
-    host, _, port = endpoint.rpartition(":")
+    host, port = split_address(endpoint)
     head = f"Host: {endpoint}\r\n{fields}".encode()
-    _, client = await asyncio.get_running_loop().create_connection(lambda: Http1Client(head), host, int(port), ssl=tls)
+    _, client = await asyncio.get_running_loop().create_connection(lambda: Http1Client(head), host, port, ssl=tls)
     return client

@@ -14,7 +14,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from chaos.history import Mark, Op, Stalled
-from chaos.judge.availability import Window
+from chaos.judge.availability import Window, percentile
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.findings import Finding, Verdict, judge, speed_goal
 from chaos.judge.stalls import doubted, spoiled_by_stall
@@ -91,7 +91,7 @@ def leader_kills(marks: Iterable[Mark]) -> list[int]:
 
 def latency_s(ops: Iterable[Op]) -> float | None:
     """Return the 95th percentile of the durations, or None without requests."""
-    return _p95([_took_s(op, ()) for op in ops])
+    return percentile([_took_s(op, ()) for op in ops], 0.95)
 
 
 def _by_second(ops: Iterable[Op], begin_ns: int) -> dict[int, list[Op]]:
@@ -105,10 +105,6 @@ def _by_second(ops: Iterable[Op], begin_ns: int) -> dict[int, list[Op]]:
 def _took_s(op: Op, without: Sequence[Stalled]) -> float:
     window = Window(op.call_ns, op.return_ns)
     return window.seconds - window.stalled_s(without)
-
-
-def _p95(values: Sequence[float]) -> float | None:
-    return sorted(values)[math.ceil(0.95 * len(values)) - 1] if values else None
 
 
 class Surge:
@@ -205,7 +201,7 @@ class Surge:
         return doubted(finding, all(spoiled_by_stall(op, stalls) for op in failed))
 
     def _is_quick(self, ops: Iterable[Op], without: Sequence[Stalled]) -> bool:
-        found_s = _p95([_took_s(op, without) if op.outcome == "ok" else math.inf for op in ops])
+        found_s = percentile([_took_s(op, without) if op.outcome == "ok" else math.inf for op in ops], 0.95)
         return found_s is not None and found_s <= self._limit_s
 
     def _recovered_s(self, without: Sequence[Stalled] = ()) -> float | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -17,6 +18,7 @@ __all__ = [
     "Window",
     "longest_gap",
     "per_second",
+    "percentile",
     "served",
 ]
 
@@ -205,3 +207,10 @@ def per_second(ops: Iterable[Op], window: Window, *, step_s: int = 1) -> list[Av
         for row, total in zip(counts, accumulate(change[more] for change in waiting), strict=False):
             row[column] = total
     return [AvailabilitySecond(n * step_s, *row) for n, row in enumerate(counts)]
+
+
+def percentile(values: Iterable[float], share: float) -> float | None:
+    """Return a percentile by the nearest rank, or None without values. ``statistics.quantiles`` would interpolate, and
+    so could pass a budget with a time that no request took."""
+    ordered = sorted(values)
+    return ordered[math.ceil(share * len(ordered)) - 1] if ordered else None

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from chaos.history import Mark, Op, Stalled
-from chaos.judge.availability import Window
+from chaos.judge.availability import Window, percentile
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.findings import Finding, judge, speed_goal
 from chaos.judge.stalls import doubted, spoiled_by_stall
@@ -61,8 +60,7 @@ def bystander_findings(
 def _p99_s(ops: Iterable[Op], without: Sequence[Stalled] = ()) -> float:
     """Return the 99th percentile of the durations, by the nearest rank, ``without`` the time of these stalls."""
     windows = (Window(op.call_ns, op.return_ns) for op in ops)
-    durations_s = sorted(window.seconds - window.stalled_s(without) for window in windows)
-    return durations_s[math.ceil(0.99 * len(durations_s)) - 1] if durations_s else 0.0
+    return percentile((window.seconds - window.stalled_s(without) for window in windows), 0.99) or 0.0
 
 
 def strain_findings(observed: Mapping[str, Any], healed: Sequence[Mark], budgets: TrialBudgets) -> list[Finding]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from chaos.judge.findings import Finding, judge
+from controlplane.base.formats.wording import some_of
 
 __all__ = ["RepairObservation", "RepairRecord", "repair_findings"]
 
@@ -52,7 +53,7 @@ def repair_findings(record: RepairRecord) -> list[Finding]:
     def first(text: str, harms: Callable[[RepairObservation], Iterable[str]]) -> Iterator[str]:
         for seen in record.observations:
             if names := sorted(harms(seen)):
-                yield f"after {seen.after}, {text.format(_listed(names))}"
+                yield f"after {seen.after}, {text.format(some_of(names, 1))}"
                 return
 
     def other_cluster(seen: RepairObservation) -> list[str]:
@@ -73,7 +74,3 @@ def repair_findings(record: RepairRecord) -> list[Finding]:
     }
     answered = sum(bool(seen.cluster_uid) for seen in record.observations)
     return [judge(rule, answered, violations) for rule, violations in rules.items()]
-
-
-def _listed(names: list[str]) -> str:
-    return names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"

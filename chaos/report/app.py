@@ -16,6 +16,7 @@ from chaos.judge.findings import Verdict
 from chaos.judge.verdict import Report
 from chaos.report.dependencies import graph_lines
 from controlplane.base.formats.text import printable
+from controlplane.base.formats.wording import some_of
 from controlplane.qd.terminal.tables import table
 
 __all__ = ["HEADINGS", "AppSummary", "app_as_dict", "cause_text", "render_app"]
@@ -107,7 +108,7 @@ class AppSummary:
         return [
             *(("Not tested", item) for item in result.untested if is_pass or not item.startswith(UNREAD_DATA)),
             *(("Warning", warning) for warning in result.warnings),
-            *(("Inconclusive", f"{_some(trials, 2)}: {doubt}") for doubt, trials in doubts.items()),
+            *(("Inconclusive", f"{some_of(trials, 2)}: {doubt}") for doubt, trials in doubts.items()),
             *(("Note", item) for item in result.left_out),
             *(("Note", problem) for problem in result.problems),
             *(("On Kubernetes", note) for note in result.kubernetes),
@@ -128,16 +129,12 @@ class AppSummary:
         urls = [one.url for one in self.result.urls]
         kinds = {"http": "the status of GET", "grpc": "gRPC's health check at", "tcp": "only that a port was open at"}
         phrases = [
-            f"{words} {_some(own, _NAMED_MAX)}"
+            f"{words} {some_of(own, _NAMED_MAX)}"
             for scheme, words in kinds.items()
             if (own := [url for url in urls if url.startswith(scheme)])
         ]
         is_checked = any(trial.is_checked for trial in self.result.trials)
         return [*phrases, "your --check" if is_checked else "not the stored data, which needs --check"]
-
-
-def _some(names: Sequence[str], most: int) -> str:
-    return ", ".join(names[:most]) + f" and {len(names) - most} more" * (len(names) > most)
 
 
 def render_app(report: Report, history: History) -> str:
@@ -170,7 +167,7 @@ def _causes(summary: AppSummary, *, brief: bool) -> list[str]:
     lines = []
     for one in summary.causes:
         cause = one.cause
-        subjects = f": {_some(one.subjects, _NAMED_MAX)}" if one.subjects else ""
+        subjects = f": {some_of(one.subjects, _NAMED_MAX)}" if one.subjects else ""
         lines += _wrapped(f"{one.number}. ", cause.title + subjects, 2)
         if not brief or cause.id == "unknown":
             lines += [line for seen in one.seen[:_NAMED_MAX] for line in _wrapped("   Seen:   ", seen, 3)]

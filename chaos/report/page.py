@@ -37,6 +37,7 @@ from chaos.report.figures import (
 from chaos.report.logs import LogExcerpt, logged
 from chaos.report.text import LOST_RULE, failed_calls, lost_writes, name_of, pods_restarted, repeats
 from controlplane.base.formats.markup import document, element
+from controlplane.base.formats.wording import counted, some_of
 
 __all__ = ["numbers", "page"]
 
@@ -216,14 +217,13 @@ def _together(found: Sequence[tuple[TrialReport, Finding]]) -> tuple[str, Findin
     if len(found) == 1:
         return f"{name_of(trial)}: ", first
     numbers = [f"#{trial.n}" for trial, _ in found]
-    more = [f"and {len(found) - _NAMED_MAX} more"] if len(found) > _NAMED_MAX else []
     finding = Finding(
         first.rule,
         first.verdict,
         sum(finding.checked for _, finding in found),
         sum(finding.violated for _, finding in found),
         tuple(f"#{trial.n}: {text}" for trial, finding in found for text in finding.violations)[:_NAMED_MAX],
-        f"in {len(found)} trials: {', '.join([*numbers[:_NAMED_MAX], *more])}",
+        f"in {len(found)} trials: {some_of(numbers, _NAMED_MAX)}",
     )
     return f"{trial.experiment}: ", finding
 
@@ -241,7 +241,7 @@ def _folded(trials: Sequence[TrialReport], show: Callable[[TrialReport], Element
         return element("ol", *items(trials), class_=kind)
     passed = [trial for trial in trials if trial.verdict is Verdict.PASS]
     rest = [trial for trial in trials if trial.verdict is not Verdict.PASS]
-    summary = element("summary", _pill("PASS"), f" {_count(len(passed), 'trial')}")
+    summary = element("summary", _pill("PASS"), f" {counted(len(passed), 'trial')}")
     fold = element("li", element("details", summary, element("ol", *items(passed), class_=kind)))
     return element("ol", *items(rest), *([fold] if passed else []), class_=kind)
 
@@ -346,7 +346,7 @@ def _logs(found: LogExcerpt | None) -> list[Element | None]:
         summary = element(
             "summary",
             f"{stretch.begin_s:g} to {stretch.end_s:g} s ",
-            element("span", f"{stretch.clock} UTC, {_count(stretch.lines, 'line')}", class_="quiet"),
+            element("span", f"{stretch.clock} UTC, {counted(stretch.lines, 'line')}", class_="quiet"),
             element("b", f" {', '.join(stretch.broken)}", class_="FAIL") if stretch.broken else None,
         )
         begin, end = f"{stretch.begin_s:g}", f"{stretch.end_s:g}"
@@ -388,10 +388,6 @@ def _table(
 
     lines = [element("tr", *cells("td", row), class_="over" if n in over else "within") for n, row in enumerate(rows)]
     return element("div", element("table", element("tr", *cells("th", headings)), *lines, class_=kind), class_="scroll")
-
-
-def _count(number: int, thing: str) -> str:
-    return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
 
 
 def _descriptions(experiment: Mapping[str, Any]) -> dict[str, str]:

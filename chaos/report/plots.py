@@ -19,6 +19,7 @@ from chaos.report.autoscaling import demand_charts
 from chaos.report.chart import AxisScale, Chart, Point
 from chaos.report.figures import decimal, worst_availability
 from chaos.report.leaders import Leadership, answering, leaderships
+from controlplane.base.formats.wording import some_of
 
 __all__ = ["FaultSpan", "charts", "fault_spans", "whole_s"]
 
@@ -192,9 +193,7 @@ def _in_force(spans: Sequence[FaultSpan]) -> list[tuple[float, str]]:
             now[n] = spans[n].name
         else:
             now.pop(n, None)
-        names = list(now.values())
-        more = [f"{len(names) - _SAID_MAX} more"] if len(names) > _SAID_MAX else []
-        said.append((at_s, "; ".join([*names[:_SAID_MAX], *more]) or "nothing"))
+        said.append((at_s, some_of(now.values(), _SAID_MAX, "; ") or "nothing"))
     return said
 
 

@@ -116,7 +116,8 @@ def _rule_case(suite: str, finding: Finding) -> Element:
 def _app_suite(result: AppResult) -> Element:
     cases = [_app_case(result, trial) for trial in result.trials]
     for item in result.left_out:
-        cases.append(element("testcase", element("skipped", message=item), classname="left out", name=item, time=0))
+        skipped = element("skipped", message=item)
+        cases.append(element("testcase", skipped, classname="left out", name=item, time=0))
     labelled = {"Warning": result.warnings, "Not tested": result.untested, "On Kubernetes": result.kubernetes}
     notes = [f"{label}: {one}" for label, own in labelled.items() for one in own]
     output = element("system-out", "\n".join(notes)) if notes else None

@@ -9,12 +9,13 @@ that follows.
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from typing import Final, Protocol
 
+from chaos.cluster.target import TargetUrl
 from chaos.history import Event, ListedKey, Listing, Op, Outcome, Recorder
 from chaos.workload.pace import Pace, Process
+from chaos.workload.url_client import RequestError, UrlClient
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client import ApiError, EtcdClient, UnavailableError
@@ -295,38 +296,19 @@ async def fetch(
 ) -> str | None:
     """Send a GET request on a new connection. Return None if a complete answer with status 200 came in time, or
     otherwise a description of the failure. ``sock`` is a new non-blocking socket to use and to close."""
+    client = UrlClient(TargetUrl(f"http://web{path}", (host, port), statuses=(200,)))
     try:
         async with asyncio.timeout(timeout_s):
-            reader, writer = await (asyncio.open_connection(host, port) if sock is None else _open(sock, host, port))
+            connection = await client.connect(sock)
             try:
-                writer.write(f"GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n".encode())
-                answer = await reader.read(-1)
+                await client.get(connection)
             finally:
-                writer.close()
+                connection.drop()
     except TimeoutError:
         return f"no answer within {timeout_s:g} s"
-    except OSError as error:
-        # asyncio has its own text for a refused connection, so the text is taken from the system's error number.
-        return os.strerror(error.errno) if error.errno else type(error).__name__
-    head, separator, body = answer.partition(b"\r\n\r\n")
-    if not separator:
-        return "the connection closed before an answer"
-    status, *fields = head.split(b"\r\n")
-    if status.split(b" ")[1:2] != [b"200"]:
-        return f"answered {status.decode(errors='replace')}"
-    for name, _, value in (field.partition(b":") for field in fields):
-        if name.strip().lower() == b"content-length" and int(value) != len(body):
-            return f"{len(body)} bytes of {int(value)}"
+    except RequestError as error:
+        return str(error)
     return None
-
-
-async def _open(sock: socket.socket, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    try:
-        await asyncio.get_running_loop().sock_connect(sock, (host, port))
-    except BaseException:
-        sock.close()
-        raise
-    return await asyncio.open_connection(sock=sock)
 
 
 async def read_prefix(client: KeyValue, prefix: str) -> tuple[int, list[ListedKey]]:

@@ -42,6 +42,7 @@ P = TypeVar("P", bound=asyncio.Protocol)
 BODY_BYTES_MAX: Final = 1024 * 1024
 _HEADER_BYTES_MAX: Final = 64 * 1024
 _GOOD: Final = range(200, 400)
+_CLOSE: Final = b"Connection: close\r\n"
 
 
 class RequestError(QuarterdeckError):
@@ -143,6 +144,16 @@ class UrlClient:
 
     def begin(self, connection: UrlConnection, *, keep: bool = False) -> None:
         """Send a request without the empty line that ends it."""
+        self._expect_answer(connection)
+        connection.send(self._head + (b"" if keep else _CLOSE))
+
+    async def get(self, connection: UrlConnection) -> None:
+        """Send a whole request in one write, and read its answer. Raises like :meth:`finish`."""
+        self._expect_answer(connection)
+        connection.send(self._head + _CLOSE + b"\r\n")
+        await self._read_answer(connection)
+
+    def _expect_answer(self, connection: UrlConnection) -> None:
         connection.answering = False
         connection.set_response_params(
             read_until_eof=True,
@@ -150,7 +161,6 @@ class UrlClient:
             max_line_size=_HEADER_BYTES_MAX,
             max_field_size=_HEADER_BYTES_MAX,
         )
-        connection.send(self._head + (b"" if keep else b"Connection: close\r\n"))
 
     async def finish(self, connection: UrlConnection) -> bool:
         """End the request and read its answer. Return whether the connection can be used again.
@@ -160,6 +170,9 @@ class UrlClient:
             RequestError: the answer is incomplete, or has a bad status.
         """
         connection.send(b"\r\n")
+        return await self._read_answer(connection)
+
+    async def _read_answer(self, connection: UrlConnection) -> bool:
         received = 0
         try:
             message, body = await connection.read()

@@ -179,7 +179,7 @@ def test_what_failed_in_many_trials_is_said_once_and_those_that_passed_are_folde
     html = page(history, judge_history(history))
     bad = html[html.index("Failed checks") : html.index("What happened")]
     assert bad.count("<tr>") + bad.count("<tr ") == 2
-    assert "in 11 trials: #2, #3, #4, #5, #6, and 6 more" in bad
+    assert "in 11 trials: #2, #3, #4, #5, #6 and 6 more" in bad
     assert "#2: 1 restarted" in bad
     assert "and 6 more</li>" in bad
     happened = html[html.index("What happened") : html.index("Moment by moment")]

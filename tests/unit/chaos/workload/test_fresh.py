@@ -224,7 +224,7 @@ async def test_a_whole_answer_is_success() -> None:
     [
         (None, ""),
         (b"", "before an answer"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhi", "2 bytes of 5"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhi", "closed during the answer"),
         (b"HTTP/1.1 503 Service Unavailable\r\n\r\n", "503"),
     ],
 )
