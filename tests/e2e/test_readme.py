@@ -69,7 +69,7 @@ def leaders_in_graph(address: str) -> set[str]:
 def test_a_client_and_a_graph_follow_the_death_of_the_leader(clone: Path, tmp_path: Path) -> None:
     blocks = re.findall(r"^```sh\n(.*?)^```$", (REPOSITORY / "README.md").read_text(), re.MULTILINE | re.DOTALL)
     start, chaos, kubectl, observers = blocks
-    cluster = start.partition("make test")[0] + kubectl
+    cluster = start.partition("cd quarterdeck\n")[2].partition("make test")[0] + kubectl
     prometheus, client = observers.splitlines()
     first, second, third = (tmp_path / f"terminal-{number}" for number in (1, 2, 3))
 
@@ -84,7 +84,7 @@ def test_a_client_and_a_graph_follow_the_death_of_the_leader(clone: Path, tmp_pa
         (graph,) = re.findall(r"^http://\S+/graph\?\S+$", second.read_text(), re.MULTILINE)
         wait_until(lambda: bool(leaders_in_graph(graph)), PATIENCE_S)  # Prometheus must see the first leader
         patient = chaos.replace("chaos run", f"chaos run {' '.join(SLACK)}")
-        with terminal(clone, patient, first) as shell:
+        with terminal(clone, f"source .venv/bin/activate\n{patient}", first) as shell:
             assert shell.wait(4 * PATIENCE_S) == 0, first.read_text()
         assert "verdict: PASS" in first.read_text()
 

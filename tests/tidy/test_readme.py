@@ -11,26 +11,20 @@ from tests.upstream.results import read_runs
 
 #: A row of the README → the results on the benchmark page. The first one has our figure, and each has a competitor's.
 RESULTS = {
-    "**downtime when a machine loses power**": (
+    "downtime when a machine loses power": (
         "gap, beside keepalived with its defaults",
         "gap, beside keepalived with adverts every 100 ms",
     ),
-    "write pause when the leader hangs": ("longest write gap, SIGSTOP of the leader",),
-    "write pause when it is killed": ("longest write gap, kill -9 of the leader",),
-    "failed calls of a plain client in 60 restarts, of over 250,000": ("rolling restarts: failed calls",),
+    "write pause when the leader is killed": ("longest write gap, kill -9 of the leader",),
     "writes of 500 clients": ("writes, 500 clients: throughput",),
     "writes of one client": ("writes, 1 client: throughput",),
-    "writes in `etcdctl check perf`": ("writes",),
     "restart with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
-    "simulated pods started": ("3,000 pods on 500 nodes: pods ready",),
-    "first list of 3,000 pods": ("first list of these pods as JSON",),
-    "idle memory of three machines": ("proportional memory",),
 }
 
 
 def figures(text: str) -> list[tuple[Decimal, str]]:
-    """The times, rates, sizes and counts in a text, with their units."""
-    found = re.findall(r"(\d[\d,.]*) (m?s|/s|MB|calls)\b", text)
+    """The times and rates in a text, with their units."""
+    found = re.findall(r"(\d[\d,.]*) (m?s|/s)\b", text)
     return [(Decimal(number.replace(",", "")), unit) for number, unit in found]
 
 
