@@ -36,7 +36,9 @@ def test_every_link_has_a_target(page: Path) -> None:
 
 
 def test_every_source_file_that_a_page_names_exists() -> None:
-    named = {(name_of(page), path) for page in PAGES for path in SOURCE.findall(page.read_text())}
+    """The changelog is left out, because it must name removed files."""
+    pages = (page for page in PAGES if page.name != "CHANGELOG.md")
+    named = {(name_of(page), path) for page in pages for path in SOURCE.findall(page.read_text())}
     assert {(page, path) for page, path in named if not (ROOT / path).exists()} == set()
 
 
