@@ -1,5 +1,5 @@
-"""A gRPC server on asyncio with its own HTTP/2 implementation. It exists because grpcio's server needed most of the
-time of a write. Start with ``server``.
+"""A gRPC server on asyncio with its own HTTP/2 implementation. A call through grpcio's server costs more processor
+time than a whole write. Start with ``server``.
 
 ::
 
