@@ -122,7 +122,7 @@ def test_a_second_address_follows_the_pod_of_a_local_service(machines: Machines)
     refused = machines.ask("m1", *machines.command("m1"), "address", "add", hosts.address("printer"))
     assert f"is in use by the host {hosts.mac('printer')}" in refused.stderr
 
-    machines.qd("m1", "api-address", first)
+    machines.qd("m1", "address", "api", first)
     machines.qd("m1", "address", "add", second)
     apply(machines, pod("web", "m1"), service("web"))
     wait_served(first, {"m1"})
@@ -160,7 +160,7 @@ def test_waiting_clients_are_reset_when_the_holder_and_their_pod_lose_power(mach
     machines.type("m1", "server", "--proxy-mode", mode)
     for name in REPLICAS[1:]:
         machines.join(name, "m1")
-    machines.qd("m1", "api-address", address)
+    machines.qd("m1", "address", "api", address)
     apply(machines, *(pod("web", name) for name in REPLICAS), service("web"), INGRESS)
     for port in (8000, 80):
         wait_served(address, set(REPLICAS), port)
@@ -188,7 +188,7 @@ def test_the_address_stays_up_through_upgrades_and_a_killed_command(machines: Ma
     for name in REPLICAS:
         machines.install(name, releases.source_of(releases.newest(), machines.folder / "last-release"))
     machines.form_cluster(REPLICAS)
-    machines.qd("m1", "api-address", address)
+    machines.qd("m1", "address", "api", address)
     external = service("web", type="ClusterIP", externalIPs=[address], ports=[{"port": 9000, "targetPort": 8080}])
     external["metadata"] = {"name": "external"}
     apply(machines, *(pod("web", name) for name in REPLICAS), service("web"), external, INGRESS)
