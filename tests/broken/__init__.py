@@ -20,7 +20,7 @@ from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import ARCHIVE, plan
 from controlplane.qd.procedures.bring_up import bring_up
 
-__all__ = ["BUILDS", "Build", "play", "start"]
+__all__ = ["BUILDS", "MACHINE_BUILDS", "Build", "play", "start"]
 
 _HERE: Final = Path(__file__).parent
 _WEB: Final = _HERE.parents[1] / "examples" / "web.yaml"
@@ -50,6 +50,11 @@ BUILDS: Final = {
         Build("impatient_with_kubelets", "kubelet-kill", "the cluster did what the experiment expects"),
         Build("no_admission", "list-flood", "99 % of Lease renewals answered within 1 s"),
     )
+}
+#: The builds for test machines, by name. A run on machines uses a build if it has the build's folder in PYTHONPATH.
+MACHINE_BUILDS: Final = {
+    "ignores-lost-machines": _HERE / "ignores_lost_machines",
+    "waits-for-a-deaf-holder": _HERE / "waits_for_a_deaf_holder",
 }
 
 

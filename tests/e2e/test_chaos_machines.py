@@ -11,14 +11,13 @@ import pytest
 
 from chaos.experiment.file import names, read
 from chaos.run.actions import catalogue
+from tests.broken import MACHINE_BUILDS
 from tests.e2e.chaos_support import leftovers
 from tests.e2e.support import QD, Qd, wait_until
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(900)]
 
 ON_MACHINES = [name for name in names() if read(name, catalogue()).settings.machines]
-#: The last release that did not survive a pulled plug.
-OLD_RELEASE = "0.5.0"
 #: The options for a machine that runs other tests too.
 BUSY = ("--slack", "10", "--rate", "25")
 
@@ -31,6 +30,13 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
     if left:
         made.run("chaos", "heal")
     assert left == []
+
+
+def broken(qd: Qd, build: str) -> Qd:
+    """Return a command for the same folder, whose machines run a broken build."""
+    made = Qd(qd.folder)
+    made.environment["PYTHONPATH"] = str(MACHINE_BUILDS[build])
+    return made
 
 
 def plug_verdicts(done: subprocess.CompletedProcess[str]) -> list[str]:
@@ -51,8 +57,8 @@ def test_the_experiment_passes_with_its_exact_limits(qd: Qd, name: str) -> None:
 
 
 @pytest.mark.long
-def test_a_release_without_a_movable_address_fails_even_with_the_slack_for_a_busy_machine(qd: Qd) -> None:
-    done = qd.run("chaos", "run", "plug-holder", *BUSY, "--release", OLD_RELEASE, "-o", "json", timeout_s=600)
+def test_machines_that_ignore_a_pulled_plug_fail_even_with_the_slack_for_a_busy_machine(qd: Qd) -> None:
+    done = broken(qd, "ignores-lost-machines").run("chaos", "run", "plug-holder", *BUSY, "-o", "json", timeout_s=600)
     assert done.returncode == 1, done.stderr
     gap, _, _, sending, waiting = plug_verdicts(done)
     assert [gap, sending, waiting] == ["FAIL"] * 3
@@ -84,9 +90,9 @@ def test_heal_removes_the_machines_of_a_killed_run(qd: Qd) -> None:
 
 
 @pytest.mark.long
-def test_the_search_finds_the_deaf_holder_of_release_0_6_and_saves_an_experiment_that_passes_now(qd: Qd) -> None:
-    search = ("chaos", "soak", "--machines", "--hours", "0.0001", "--seed", "77", "--release", "0.6.0")
-    done = qd.run(*search, timeout_s=600)
+def test_the_search_finds_a_deaf_holder_and_saves_an_experiment_that_the_correct_build_passes(qd: Qd) -> None:
+    search = ("chaos", "soak", "--machines", "--hours", "0.0001", "--seed", "77")
+    done = broken(qd, "waits-for-a-deaf-holder").run(*search, timeout_s=600)
     assert (done.returncode, "x FAIL  outside clients were served" in done.stdout) == (1, True), done.stdout
     qd.ok("chaos", "run", str(qd.root / "machines" / "seed-77.yaml"), "--slack", "2", "--rate", "25", timeout_s=600)
 
@@ -99,9 +105,6 @@ def test_ctrl_c_removes_a_machine_whose_disk_hangs(qd: Qd) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1300)
-def test_the_owner_finds_that_a_restore_revives_tokens_in_release_0_7_but_not_now(qd: Qd) -> None:
+def test_a_restore_in_the_owners_search_revives_no_token(qd: Qd) -> None:
     search = ("chaos", "soak", "--machines", "--owner", "--hours=1", "--keep-going", "--trials=1", "--seed=2916")
-    done = qd.run(*search, "--release", "0.7.0", timeout_s=600)
-    assert (done.returncode, "the service account's token works after" in done.stdout) == (1, True), done.stdout
     qd.ok(*search, timeout_s=600)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.broken import BUILDS
+from tests.broken import BUILDS, MACHINE_BUILDS
 from tests.tidy.sources import ROOT
 
 
@@ -23,10 +23,13 @@ def problems_of(path: Path) -> list[str]:
     return problems
 
 
-@pytest.mark.parametrize("name", BUILDS)
+FOLDERS = {name: build.path for name, build in BUILDS.items()} | MACHINE_BUILDS
+
+
+@pytest.mark.parametrize("name", FOLDERS)
 def test_a_broken_build_patches_existing_names_wherever_they_are_imported(name: str) -> None:
     """Regression: a second module imported the patched constant, so impatient-with-kubelets behaved correctly."""
-    assert problems_of(BUILDS[name].path / "sitecustomize.py") == []
+    assert problems_of(FOLDERS[name] / "sitecustomize.py") == []
 
 
 def test_a_patch_of_a_missing_name_is_reported(tmp_path: Path) -> None:
