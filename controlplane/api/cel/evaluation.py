@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from controlplane.api.cel.functions import Function, run_chosen
 from controlplane.api.cel.library import sorted_by
+from controlplane.api.cel.syntax import Uint
 from controlplane.api.cel.types import BOOL, EvaluationError, Optional, Type, list_of, map_of, type_name
 
 __all__ = [
@@ -19,6 +20,7 @@ __all__ = [
     "Frame",
     "Loop",
     "Run",
+    "as_optional",
     "call",
     "decide",
     "direct",
@@ -41,6 +43,12 @@ Run = Callable[[Frame], Any]
 
 def truth(value: Any) -> bool:
     if type(value) is not bool:
+        raise EvaluationError("no such overload")
+    return value
+
+
+def as_optional(value: Any) -> Optional:
+    if not isinstance(value, Optional):
         raise EvaluationError("no such overload")
     return value
 
@@ -148,12 +156,19 @@ PLAINLY: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "_>=_": operator.ge,
 }
 PLAIN_TYPES: Final = frozenset({"int", "uint", "double", "string", "bool"})
+_PLAIN_CLASSES: Final = frozenset({int, Uint, float, str, bool})
 
 
-def plainly(operation: Callable[[Any, Any], Any], one: Run, other: Run) -> Run:
+def plainly(operation: Callable[[Any, Any], Any], general: Callable[..., Any], one: Run, other: Run) -> Run:
+    """Compare with Python's ``operation``. A conversion to ``dyn`` can disguise a huge list as a plain value, so
+    collections go to the ``general`` function, which spends steps."""
+
     def run(frame: Frame) -> Any:
+        first = one(frame)
+        if type(first) not in _PLAIN_CLASSES:
+            return general(frame[0], first, other(frame))
         try:
-            return operation(one(frame), other(frame))
+            return operation(first, other(frame))
         except TypeError as error:  # a value is null, which is possible in a list of any type
             raise EvaluationError("no such overload") from error
 
@@ -249,6 +264,8 @@ def _mapped_entries(loop: Loop, frame: Frame) -> dict[Any, Any]:
     found: dict[Any, Any] = {}
     for _ in loop.rounds(frame):
         entries = loop.term(frame)
+        if not isinstance(entries, dict):
+            raise EvaluationError("no such overload")
         frame[0].spend(len(entries))
         for key, value in entries.items():
             if key in found:

@@ -44,6 +44,7 @@ __all__ = [
 OPERATORS: Final = Functions()
 _function, _method = OPERATORS.function, OPERATORS.method
 NANO: Final = 10**9
+_YEARS_1_TO_9999_S: Final = range(-62_135_596_800, 253_402_300_800)
 
 # -- equality and order ---------------------------------------------------------------------------------------------
 
@@ -164,7 +165,7 @@ def _of_type(kind: type, number: int) -> int:
 
 
 def _within_time(nanos: int) -> Timestamp:
-    if -62_135_596_800 * NANO <= nanos < 253_402_300_800 * NANO:
+    if nanos // NANO in _YEARS_1_TO_9999_S:
         return Timestamp(nanos)
     raise EvaluationError("timestamp overflow")
 
@@ -410,7 +411,9 @@ def timestamp(text: str) -> Timestamp:
         time = parse_time(text if len(text) <= _TIME_CHARS_MAX else "")
     except ValueError as error:
         raise EvaluationError(f'parsing time "{text[:100]}": it is not as in RFC 3339') from error
-    offset_s = time.offset_s if abs(time.offset_s) < 86_400 else 0  # Python cannot print a zone such as +24:00
+    # Python can print neither a zone such as +24:00 nor the year 0.
+    is_printable = abs(time.offset_s) < 86_400 and time.seconds + time.offset_s in _YEARS_1_TO_9999_S
+    offset_s = time.offset_s if is_printable else 0
     return replace(_within_time(time.seconds * NANO + time.nanos), offset_s=offset_s)
 
 

@@ -32,6 +32,7 @@ from controlplane.api.cel.evaluation import (
     Frame,
     Loop,
     Run,
+    as_optional,
     call,
     decide,
     direct,
@@ -362,7 +363,9 @@ class _Checker(TypeBindings):
             if not optional:
                 return [one(frame) for one in runs]
             found = ((at in optional, one(frame)) for at, one in enumerate(runs))
-            return [item.value if may_miss else item for may_miss, item in found if not may_miss or item.there]
+            return [
+                item.value if may_miss else item for may_miss, item in found if not may_miss or as_optional(item).there
+            ]
 
         return _Part(list_of(kind), run, 1 + sum(part.parts for part in parts))
 
@@ -383,7 +386,7 @@ class _Checker(TypeBindings):
                 key, value = map_key(read_key(frame)), read(frame)
                 if key in found:
                     raise EvaluationError(f"Failed with repeated key: {key}")
-                if not may_miss or value.there:
+                if not may_miss or as_optional(value).there:
                     found[key] = value.value if may_miss else value
             return found
 
@@ -479,7 +482,7 @@ class _Checker(TypeBindings):
         self._check_texts(node, name, parts)
         runs, size = [part.run for part in parts], 1 + sum(part.parts for part in parts)
         if name in PLAINLY and are_plain and known[0] == known[-1]:
-            return _Part(gives, plainly(PLAINLY[name], *runs), size)
+            return _Part(gives, plainly(PLAINLY[name], fitting[0].run, *runs), size)
         if name[0] in "_@!-":
             return _Part(gives, direct(fitting[0].run, runs), size)
         return _Part(gives, partial(call, fitting, runs), size)
@@ -621,9 +624,7 @@ class _Checker(TypeBindings):
         is_flat = node.name == "optFlatMap"
 
         def run(frame: Frame) -> Any:
-            found = of.run(frame)
-            if not isinstance(found, Optional):
-                raise EvaluationError("no such overload")
+            found = as_optional(of.run(frame))
             if not found.there:
                 return found
             frame[place] = found.value

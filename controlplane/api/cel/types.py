@@ -271,6 +271,8 @@ def _hashable(value: Any, steps: Steps | None) -> Hashable:
     # A value can contain another value many times. Then it is far larger than the expression that created it.
     if steps is not None and isinstance(value, dict | list):
         steps.spend(1 + len(value))
+    if isinstance(value, Optional):
+        return Optional(value.there, _hashable(value.value, steps))
     if isinstance(value, dict):
         return frozenset((key, _hashable(item, steps)) for key, item in value.items())
     return tuple(_hashable(item, steps) for item in value) if isinstance(value, list) else value

@@ -90,6 +90,10 @@ def test_an_expression_has_the_same_value_as_in_kubernetes(text: str) -> None:
         ("self.x + 'a'", "no such overload"),
         ("self.x.startsWith('a')", "no such overload"),
         ("self.s.charAt(6)", "index out of range: 6"),
+        ("[?self.x]", "no such overload"),
+        ("{?'a': self.x}", "no such overload"),
+        ("self.l.transformMapEntry(i, v, self.x)", "no such overload"),
+        ("self.l.transformMapEntry(i, v, dyn(self.l))", "no such overload"),
         ("optional.none().value()", "optional.none() dereference"),
     ],
 )
@@ -128,7 +132,17 @@ def test_an_invalid_expression_is_refused_before_it_runs(text: str, column: int,
     assert str(error.value) == f"ERROR: <input>:1:{column}: {message}\n | {text}\n | {dots}^"
 
 
+def test_a_set_can_be_joined_with_optional_lists() -> None:
+    assert value_of("size(self + [optional.of([1]), optional.of([1])])", ListSet(["a"]), DYN) == 2
+
+
+def test_a_timestamp_whose_local_year_is_zero_is_shown_in_utc() -> None:
+    assert value_of("string(timestamp('0000-12-31T23:30:00-01:00'))") == "0001-01-01T00:30:00Z"
+
+
 MANY = [str(number) for number in range(100_000)]
+#: A list with 2**30 items at its lowest level, which the checker takes for an integer.
+HUGE_AS_INT = "([1] + dyn([1]" + ".map(a, dyn([a, a]))" * 30 + "))[1]"
 
 
 @pytest.mark.parametrize(
@@ -145,6 +159,7 @@ MANY = [str(number) for number in range(100_000)]
         ("'aaaaaaaaaaaaaaaa'" + ".replace('a', 'aaaaaaaaaa')" * 8 + ".size() > 0", []),
         ("self.map(a, self.map(b, self.map(c, [a, b, c]))).size() > 0", MANY[:300]),
         ("(self + [[1]]" + ".map(a, [a, a])" * 39 + ").size() > 0", ListSet(["1"])),
+        (f"{HUGE_AS_INT} == {HUGE_AS_INT}", []),
         ("self.all(a, self.transformMapEntry(i, v, {v: i}).size() > 0)", MANY),
         ("self.transformMapEntry(i, v, dyn(self) == 1 ? {v: i} : {}).size() > 0", MANY * 3),
     ],
