@@ -39,6 +39,9 @@ _DEPTH_MAX: Final = 50
 _REPEAT_MAX: Final = 1_000
 #: The steps for looking up a script or the long name of a category.
 _CLASS_STEPS: Final = 400
+#: The ranges that are compared in the time of one step, and in the time that a class within a class takes.
+_STEP_RANGES: Final = 4
+_SET_RANGES: Final = 8
 #: Maximum number of places and transitions that one pattern caches between texts. When it is exceeded, the cache is
 #: cleared.
 _REMEMBERED_MAX: Final = 5_000
@@ -86,6 +89,11 @@ class _Set:
     sets: tuple[_Set, ...] = ()
     negated: bool = False
     fold: bool = False
+
+    @property
+    def size(self) -> int:
+        """The work of :meth:`has`, as a number of ranges."""
+        return len(self.ranges) + _SET_RANGES * len(self.sets)
 
     def has(self, char: str) -> bool:
         found = any(map(self._has, _cases().get(char, char))) if self.fold else self._has(char)
@@ -505,8 +513,8 @@ class Regex:
                 if here in seen:
                     continue
                 seen.add(here)
-                steps.spend(4)
                 place, end = self._places[here[0]], here[1]
+                steps.spend(4 if place.takes is None else 4 + place.takes.size // _STEP_RANGES)
                 if place.takes is not None:
                     if end < len(text) and place.takes.has(text[end]):
                         waiting.extend((then, end + 1) for then in reversed(place.then))
@@ -526,7 +534,7 @@ class Regex:
         while waiting and not found:
             place = self._places[waiting.pop()]
             if place.takes is not None:
-                ranges += len(place.takes.ranges) + len(place.takes.sets)
+                ranges += place.takes.size
                 if char and place.takes.has(char):
                     after.update(place.then)
             elif not place.then:
@@ -535,7 +543,7 @@ class Regex:
                 new = [one for one in place.then if one not in seen]
                 seen.update(new)
                 waiting.extend(new)
-        steps.spend(5 + 2 * len(seen) + ranges // 4)
+        steps.spend(5 + 2 * len(seen) + ranges // _STEP_RANGES)
         self._remembered += 1 + len(after)
         # Only the class of the previous character matters, which keeps the number of states small.
         before = char if char in ("", "\n") else "w" if _WORD.has(char) else " "

@@ -79,6 +79,19 @@ def test_what_takes_too_long_is_given_up() -> None:
         Regex("a").search("b" * 100, Steps(10))
 
 
+def test_each_range_of_a_class_costs_steps_when_a_match_is_located() -> None:
+    """Regression: this took seconds within the limit of steps."""
+    ranges = "".join(chr(0x4E00 + 2 * number) for number in range(2_000))
+    with pytest.raises(TooManyStepsError):
+        Regex(f"[{ranges}]").find("a" * 20_000)
+
+
+def test_a_class_within_a_class_costs_more_steps_than_a_range() -> None:
+    """Regression: the limit of steps was reached only after seconds."""
+    with pytest.raises(TooManyStepsError):
+        Regex("(?i)[" + r"\pN" * 3_000 + "]").search("".join(map(chr, range(0x100, 0x180))))
+
+
 def test_what_is_remembered_of_a_pattern_is_bounded() -> None:
     one = Regex("^[^x]{1,900}$")
     for start in range(0, 0xC000, 800):
