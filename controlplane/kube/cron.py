@@ -5,7 +5,7 @@ A schedule with fields starts at each minute whose local time matches them. Chan
 same effect as in Kubernetes. There are no starts in an hour that is skipped, and starts in an hour that is repeated
 happen twice.
 
-The search covers several years of minutes. It moves in steps of a day, an hour or a minute.
+The search covers several years of minutes. It moves in steps of a day, a quarter of an hour or a minute.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class CronSchedule:
                 edge = midnight.astimezone(UTC)
                 at = max(edge, at + timedelta(minutes=1)) if forward else min(edge, at) - timedelta(minutes=1)
             elif local.hour not in self.hours:
-                at += timedelta(minutes=60 - local.minute if forward else -local.minute - 1)
+                past = local.minute % 15  # some zones change their offset in the middle of an hour
+                at += timedelta(minutes=15 - past if forward else -past - 1)
             elif local.minute not in self.minutes:
                 at += timedelta(minutes=1 if forward else -1)
             else:
@@ -202,5 +203,5 @@ def _zone(name: str) -> tzinfo | None:
 
     try:
         return ZoneInfo(name)
-    except ValueError, OSError, LookupError:  # no such file, a folder, or a path outside the data folder
+    except ValueError, OSError, LookupError, RecursionError:  # no such file, a folder, or a path that is not allowed
         return None

@@ -96,7 +96,14 @@ def test_an_hour_that_comes_twice_has_its_starts_twice() -> None:
     assert starts("0 1 * * *", "America/New_York", "2026-11-01T00:00:00-04:00", 12) == ["05:00", "06:00"]
 
 
-@pytest.mark.parametrize("name", ["Nowhere", "../../etc/passwd", "Local", "Europe", "\0"])
+def test_the_rest_of_an_hour_that_is_partly_left_out_has_its_starts() -> None:
+    """On these islands, the clocks go from 2:45 to 3:45."""
+    assert starts("50 3 * * *", "Pacific/Chatham", "2026-09-27T00:00:00+12:45", 12) == ["14:05"]
+
+
+@pytest.mark.parametrize(
+    "name", ["Nowhere", "../../etc/passwd", "Local", "Europe", "\0", pytest.param("a/" * 900 + "b", id="deep")]
+)
 def test_an_unknown_time_zone_is_refused(name: str) -> None:
     with pytest.raises(ScheduleError, match="unknown time zone"):
         parse("* * * * *", name)
