@@ -338,7 +338,7 @@ def read_recipients(path: Path) -> list[X25519PublicKey]:
     for number, line in _key_lines(path, with_recipients=True):
         kind, data = _decode(line, path, number)
         if kind == _RECIPIENT_KIND:
-            keys.append(X25519PublicKey.from_public_bytes(data))
+            keys.append(_public_key(data, f"{path}, line {number}"))
         elif kind == _IDENTITY_KIND:
             keys.append(X25519PrivateKey.from_private_bytes(data).public_key())
         else:
@@ -349,14 +349,27 @@ def read_recipients(path: Path) -> list[X25519PublicKey]:
 
 
 def parse_recipient(text: str) -> X25519PublicKey:
-    """Parse a public key. Raises ConfigError."""
+    """Parse a public key. Raises ConfigError, which quotes only the beginning, because the text may be a secret key."""
+    where = f"recipient {text[:12]!r}…"
     try:
         kind, data = bech32_decode(text.strip())
     except ValueError as error:
-        raise ConfigError(f"recipient {text!r}: {error}") from error
+        raise ConfigError(f"{where}: {error}") from error
     if kind != _RECIPIENT_KIND or len(data) != _KEY_BYTES:
-        raise ConfigError(f"recipient {text[:12]!r}…: want age1…, as printed by `qd snapshot keygen`")
-    return X25519PublicKey.from_public_bytes(data)
+        raise ConfigError(f"{where}: want age1…, as printed by `qd snapshot keygen`")
+    return _public_key(data, where)
+
+
+def _public_key(data: bytes, where: str) -> X25519PublicKey:
+    """Return a public key. Raises ConfigError for a point of low order, to which nothing can be encrypted."""
+    key = X25519PublicKey.from_public_bytes(data)
+    try:
+        X25519PrivateKey.generate().exchange(key)
+    except ValueError as error:
+        raise ConfigError(
+            f"{where}: no secret key belongs to this key; create one with `qd snapshot keygen`"
+        ) from error
+    return key
 
 
 def _recipient_text(key: X25519PublicKey) -> str:

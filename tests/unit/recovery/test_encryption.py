@@ -140,6 +140,22 @@ def test_a_bad_recipient_is_refused(text: str) -> None:
     assert THEIR_IDENTITY not in str(caught.value)
 
 
+def test_a_mistyped_secret_in_place_of_a_recipient_is_not_shown() -> None:
+    with pytest.raises(ConfigError, match="checksum") as caught:
+        encryption.parse_recipient(THEIR_IDENTITY[:-1])
+    assert THEIR_IDENTITY[16:24] not in str(caught.value)
+
+
+def test_a_recipient_of_low_order_is_refused_before_it_is_used(tmp_path: Path) -> None:
+    """Regression: the encryption raised ValueError."""
+    zeros = bech32_encode("age", bytes(32))
+    with pytest.raises(ConfigError, match="no secret key belongs to"):
+        encryption.parse_recipient(zeros)
+    (tmp_path / "recipients").write_text(zeros)
+    with pytest.raises(ConfigError, match="line 1: no secret key belongs to"):
+        encryption.read_recipients(tmp_path / "recipients")
+
+
 def test_bech32_is_that_of_bip_173() -> None:
     assert bech32_decode("A12UEL5L") == ("a", b"")
     kind, data = bech32_decode("abcdef1qpzry9x8gf2tvdw0s3jn54khce6mua7lmqqqxw")
