@@ -15,10 +15,12 @@ from tests.fuzz import TARGETS
 _REPORTS = Path("reports/fuzz")
 #: Instrumenting all imports would take longer than a run.
 _PARSERS = (
-    "controlplane.base.formats.encoding", "controlplane.qd.machine.movable", "controlplane.rest.spdy",
-    "controlplane.transport.h2",
-    "controlplane.transport.peer_connection", "node.dns", "node.images.unpack", "node.ingress", "tarfile",
-    "hpack",
+    "controlplane.api.cel", "controlplane.base.formats.encoding", "controlplane.base.formats.times",
+    "controlplane.kube.cron", "controlplane.kube.encoding.column_path", "controlplane.kube.encoding.json_path",
+    "controlplane.kube.quantity", "controlplane.kube.regex", "controlplane.qd.machine.movable",
+    "controlplane.recovery.bolt_file", "controlplane.recovery.encryption", "controlplane.recovery.etcd_snapshot",
+    "controlplane.rest.spdy", "controlplane.transport.h2", "controlplane.transport.peer_connection", "hpack",
+    "node.dns", "node.images.unpack", "node.ingress", "tarfile",
 )  # fmt: skip
 
 
@@ -32,6 +34,12 @@ def _instrument() -> None:
                     atheris.instrument_func(function)
 
 
+def _quoted(word: str) -> str:
+    """Return a line of libFuzzer's dictionary."""
+    escaped = "".join(f"\\x{byte:02x}" for byte in word.encode())
+    return f'"{escaped}"'
+
+
 def _fuzz(name: str, seconds: int) -> None:
     """Fuzz one target. atheris then ends the process."""
     target = importlib.import_module(f"tests.fuzz.{name}")
@@ -41,6 +49,10 @@ def _fuzz(name: str, seconds: int) -> None:
     for number, seed in enumerate(target.SEEDS):
         (corpus / f"seed-{number}").write_bytes(seed)
     options = [f"-max_total_time={seconds}", "-timeout=20", "-max_len=2048", f"-artifact_prefix={corpus}-"]
+    if hasattr(target, "WORDS"):
+        dictionary = _REPORTS / f"{name}.dict"
+        dictionary.write_text("\n".join(map(_quoted, target.WORDS)))
+        options.append(f"-dict={dictionary}")
     atheris.Setup([sys.argv[0], *options, str(corpus)], target.check)
     atheris.Fuzz()
 

@@ -1,4 +1,4 @@
-"""A transport and an event loop for the targets."""
+"""What the targets share: the format of inputs, a limit of time, a transport and an event loop."""
 
 from __future__ import annotations
 
@@ -12,6 +12,14 @@ from controlplane.transport.h2 import frames
 
 #: Separates the pieces of an input.
 CUT = b"\xfe\xca"
+#: The processor time for work that the product limits to about a tenth of a second. Instrumented code is much slower.
+STEPS_S = 5
+
+
+def text_and_rest(data: bytes) -> tuple[str, bytes]:
+    """Return the first piece of an input as text, and the bytes after it."""
+    first, _, rest = data.partition(CUT)
+    return first.decode(errors="replace"), rest
 
 
 class NullTransport(asyncio.Transport):
