@@ -6,7 +6,6 @@ operations for a verdict.
 
 from __future__ import annotations
 
-import codecs
 import io
 import json
 import re
@@ -118,9 +117,9 @@ def judge_plain(history: History, *, steps_max: int = _STEPS) -> list[Finding]:
 def _is_ours(path: Path) -> bool:
     if str(path) == "-":
         return False
-    with path.open("rb") as file:
-        first = file.readline(65_536).removeprefix(codecs.BOM_UTF8)
-    return re.match(rb'\s*\{\s*"t"\s*:\s*"header"', first) is not None
+    with path.open(encoding="utf-8-sig", errors="replace", newline="\n") as file:
+        first = file.readline(65_536)
+    return re.match(r'\s*\{\s*"t"\s*:\s*"header"', first) is not None
 
 
 @contextmanager

@@ -1,13 +1,11 @@
 """Decodes text from users, and escapes text for terminals and logs.
 
-UTF-8 is read with or without a byte-order mark, whatever the locale is. UTF-16 and UTF-32 are read only with a
-byte-order mark. Other encodings are refused, with a message that names the probable encoding. Guessing the encoding
-could silently store wrong characters.
+UTF-8 is read with or without a byte-order mark, whatever the locale is. UTF-16 is read only with a byte-order mark.
+Other encodings are refused, because a guess could silently store wrong characters.
 """
 
 from __future__ import annotations
 
-import codecs
 import getpass
 import os
 import re
@@ -15,25 +13,13 @@ import sys
 from pathlib import Path
 from typing import BinaryIO, Final
 
+import webencodings
+
 from controlplane.base.errors import ConfigError
 
 __all__ = ["TextError", "decode_text", "printable", "read_secret", "read_text"]
 
-#: UTF-32's little-endian mark begins with the mark of UTF-16, so it must come first.
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-#: First bytes of files that users mistake for text.
-_FORMATS: Final = (
-    (b"\x1f\x8b", "gzip-compressed data: unpack it first (gunzip)"),
-    (b"PK\x03\x04", "a zip archive or an office document: unpack it, or save it as plain text"),
-    (b"%PDF", "a PDF document"),
-    (b"\x28\xb5\x2f\xfd", "zstd-compressed data: unpack it first (unzstd)"),
-)
+_NOT_TEXT: Final = "it is not UTF-8 text; save it as plain text in UTF-8"
 
 #: Control characters, which a terminal would execute, and characters that change the direction of text, which can
 #: make it look different.
@@ -62,7 +48,7 @@ def read_text(source: str | Path | BinaryIO, *, bytes_max: int | None = None) ->
         bytes_max: maximum length. None: no limit.
 
     Raises:
-        TextError: the file cannot be opened or read, is too long, or is not UTF-8 and has no byte-order mark.
+        TextError: the file cannot be opened or read, is too long, or is refused by :func:`decode_text`.
     """
     size = -1 if bytes_max is None else bytes_max + 1
     name = str(source) if isinstance(source, str | Path) else str(getattr(source, "name", "the stream"))
@@ -117,42 +103,12 @@ def decode_text(data: bytes, name: str) -> str:
     """Decode bytes, and remove the byte-order mark. ``name`` appears in error messages.
 
     Raises:
-        TextError: the data is not UTF-8 and has no byte-order mark.
+        TextError: the data is neither UTF-8, nor UTF-16 with a byte-order mark.
     """
-    mark, encoding = next((one for one in _MARKS if data.startswith(one[0])), (b"", "utf-8"))
     try:
-        text = data[len(mark) :].decode(encoding)
+        text: str = webencodings.decode(data, "utf-8", errors="strict")[0]
     except UnicodeDecodeError as error:
-        if encoding != "utf-8":
-            cause = (
-                f"its byte-order mark indicates {encoding[:6].upper()}, but the text is truncated or damaged: "
-                f"{error.reason}"
-            )
-            raise TextError(name, cause) from error
-        raise TextError(name, _not_utf8(data, error.start)) from error
-    if "\0" in text:  # ASCII text in UTF-16 has a NUL in every second byte
-        raise TextError(name, f"{_not_text(data)}: save it as UTF-8")
+        raise TextError(name, _NOT_TEXT) from error
+    if "\0" in text:  # ASCII text in UTF-16 without a mark is valid UTF-8, with a NUL in every second byte
+        raise TextError(name, _NOT_TEXT)
     return text
-
-
-def _not_utf8(data: bytes, at: int) -> str:
-    for first, what in _FORMATS:
-        if data.startswith(first):
-            return f"it is {what}"
-    line = data.count(b"\n", 0, at) + 1
-    where = f"it is not UTF-8 text: byte 0x{data[at]:02x} in line {line}"
-    if b"\0" in data:
-        return f"{where}; {_not_text(data)}"
-    # In Latin-1 these bytes are control characters. In the Windows code page "ANSI" they are letters, quotes and
-    # dashes.
-    likely = "WINDOWS-1252" if any(0x80 <= byte < 0xA0 for byte in data) else "ISO-8859-1"
-    return f"{where}, perhaps {likely} or another code page; save it as UTF-8, or: iconv -f {likely} -t UTF-8"
-
-
-def _not_text(data: bytes) -> str:
-    utf16 = 3 * data.count(b"\0") > len(data)
-    return (
-        "it seems to be UTF-16 without a byte-order mark"
-        if utf16
-        else "it contains NUL bytes, which are not allowed in text"
-    )

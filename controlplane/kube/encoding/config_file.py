@@ -255,8 +255,7 @@ def read_settings(file: Path, *, has_secrets: bool = False, bytes_max: int = _BY
     Raises:
         ConfigError: the file cannot be read, has a syntax error or a repeated key, or does not contain a mapping.
     """
-    # Old DOS editors, and `copy a+b` on Windows, end a file with Ctrl-Z.
-    text = read_text(file, bytes_max=bytes_max).removesuffix("\x1a")
+    text = read_text(file, bytes_max=bytes_max)
     try:
         values, written = load_settings(text), load_settings(text, as_written=True)
     except DocumentError as error:
@@ -292,8 +291,6 @@ _CAUSES: Final = {
     "no-break space": "a no-break space (U+00A0) where a blank belongs",
     "nested deeper": "it is nested too deeply",
     "aliases expand": "its aliases expand to too many values",
-    "Markdown fence": "remove the Markdown fence (```)",
-    "if it is a title": "the line before it is not `key: value`; if it is a title, begin it with #",
     "must be quoted": "a value with a colon and a blank in it must be quoted",
     "// comments": "JSON has no // comments",
     "control characters": "remove the control character",

@@ -214,8 +214,8 @@ class _Loader(yaml.CSafeLoader):
                 self._repeated.append(f'line {value.start_mark.line + 1}: key "{key.value}" already set in map')
             elif key.value in seen:
                 raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key.value!r}", key.start_mark)
-            if key.value != key.value.strip("\xa0"):
-                said = f"a no-break space (U+00A0) beside the key {key.value.strip()!r}: use ordinary spaces"
+            if key.value != key.value.strip("\xa0"):  # as indentation, it would move the key to another mapping
+                said = "a no-break space (U+00A0) beside a key: use ordinary spaces"
                 raise yaml.constructor.ConstructorError(None, None, said, key.start_mark)
             seen.add(key.value)
             # JSON keys are strings, so `1: x` has the key "1", and `yes: x` has the key "yes"
@@ -325,8 +325,7 @@ def load_yaml_documents(
             text = decode_text(text, "the document")
         except TextError as error:
             raise DocumentError(f"not valid YAML: {error.cause}") from error
-    if "\ufeff" in text:  # some editors start files with a byte order mark, and files may be concatenated
-        text = _MARK.sub("", text)
+    text = _MARK.sub("", text)
     found, at, json_fault = _json_values(text)
     if found and _next(text, at) == len(text):
         return found
@@ -347,6 +346,7 @@ def load_yaml_documents(
         raise DocumentError(f"not valid YAML: {_place(error, text)}") from error
 
 
+#: The byte-order marks of concatenated files. YAML would read them as a part of a key.
 _MARK: Final = re.compile("^\ufeff", re.MULTILINE)
 #: Text that may separate JSON values: whitespace, byte order marks, comments, and YAML document markers.
 _BETWEEN: Final = re.compile(r"(?:[\s\ufeff]|^(?:---|\.\.\.)[ \t\r]*$|(?:#|//).*$)*+", re.MULTILINE)
@@ -391,30 +391,21 @@ def _check_size(size: int, bytes_max: int = DOCUMENT_BYTES_MAX) -> None:
 
 
 def _place(error: Exception, text: str) -> str:
-    """Return line, column and cause of a YAML error, with a hint for common mistakes."""
+    """Return line, column and cause of a YAML error, with a hint for tabs and unquoted colons."""
+    if isinstance(error, yaml.reader.ReaderError):  # its position counts bytes
+        number = text.encode()[: error.position].count(b"\n") + 1
+        return f"line {number}: {error.reason}"
     mark = getattr(error, "problem_mark", None)
     problem = getattr(error, "problem", None) or str(error)
     if mark is None:
         return problem
     lines = text.split("\n")
     line = lines[mark.line] if mark.line < len(lines) else ""
-    before = next((one.strip() for one in reversed(lines[: mark.line]) if one.strip()), "")
     if "tab character" in problem or line[mark.column :].startswith("\t"):
         problem += "; indent with spaces" if "tab character" in problem else ": a tab; indent with spaces"
-    elif "\xa0" in line + before:
-        problem += ": there is a no-break space (U+00A0) where a blank belongs"
-    elif line.startswith("```"):
-        problem += ": it is a Markdown fence, not part of the manifest"
-    elif problem.startswith("mapping values are not allowed"):
-        if re.search(r":\s", line[: mark.column]):
-            problem += ": a value with a colon and a blank in it must be quoted"
-        elif before and ":" not in before:
-            problem += f": the line before it, {_cut(before)!r}, is no `key: value`; if it is a title, begin it with #"
+    elif problem.startswith("mapping values are not allowed") and re.search(r":\s", line[: mark.column]):
+        problem += ": a value with a colon and a blank in it must be quoted"
     return f"line {mark.line + 1}, column {mark.column + 1}: {problem}"
-
-
-def _cut(text: str) -> str:
-    return text if len(text) <= 40 else f"{text[:40]}…"
 
 
 class _Dumper(yaml.CSafeDumper):

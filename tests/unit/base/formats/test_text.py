@@ -21,9 +21,8 @@ TEXT = "colour: bleu foncé 🚢\r\n"
         codecs.BOM_UTF8 + TEXT.encode(),
         codecs.BOM_UTF16_LE + TEXT.encode("utf-16-le"),
         codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-        codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"),
     ],
-    ids=["plain", "utf-8 mark", "utf-16 little", "utf-16 big", "utf-32"],
+    ids=["plain", "utf-8 mark", "utf-16 little", "utf-16 big"],
 )
 def test_what_a_file_says_of_its_encoding_is_believed(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(data)
@@ -33,23 +32,20 @@ def test_what_a_file_says_of_its_encoding_is_believed(data: bytes, tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("data", "cause"),
+    "data",
     [
-        ("a: 1\nb: é".encode("latin-1"), "byte 0xe9 in line 2, perhaps ISO-8859-1"),
-        ("a: “é”".encode("cp1252"), "byte 0x93 in line 1, perhaps WINDOWS-1252"),
-        ("a: 1\n".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
-        ("é: 1\n".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
-        (b"a long enough text with one \0 in it", "it contains NUL bytes"),
-        (codecs.BOM_UTF16_LE + b"a", "its byte-order mark indicates UTF-16, but the text is truncated"),
-        (b"\x1f\x8b\x08\x00\xff", "gzip"),
+        "a: “é”".encode("cp1252"),
+        "token\n".encode("utf-16-le"),
+        "token\n".encode("utf-32"),
+        codecs.BOM_UTF16_LE + b"a",
+        b"\x1f\x8b\x08\x00\xff",
     ],
+    ids=["code page", "utf-16 without a mark", "utf-32", "truncated utf-16", "gzip"],
 )
-def test_anything_else_is_refused_with_what_it_probably_is(data: bytes, cause: str) -> None:
+def test_other_data_is_refused_with_the_name_of_the_file_and_without_its_content(data: bytes) -> None:
     with pytest.raises(TextError) as refused:
         decode_text(data, "web.yaml")
-    assert refused.value.name == "web.yaml"
-    assert cause in refused.value.cause
-    assert str(refused.value) == f"cannot read web.yaml: {refused.value.cause}"
+    assert str(refused.value) == "cannot read web.yaml: it is not UTF-8 text; save it as plain text in UTF-8"
 
 
 def test_a_limit_is_of_bytes_and_named(tmp_path: Path) -> None:

@@ -34,11 +34,12 @@ def test_json_is_read_as_json(text: str, values: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("My settings\na: 1", "'My settings', is no `key: value`; if it is a title, begin it with #"),
+        ("My settings\na: 1", "line 2, column 2: mapping values are not allowed in this context"),
         ("a: b: c", "a value with a colon and a blank in it must be quoted"),
         ("a:\n\tb: 1", "line 2, column 1: found character that cannot start any token: a tab; indent with spaces"),
-        ("a:\xa0b\nc: 1", "there is a no-break space (U+00A0) where a blank belongs"),
-        ("```yaml\na: 1\n```", "a Markdown fence"),
+        ("a:\n\xa0\xa0b: 1", "line 2, column 1: a no-break space (U+00A0) beside a key"),
+        ("```yaml\na: 1\n```", "line 1, column 1: found character that cannot start any token"),
+        ("a: éééé\nb: 1\n\x1a", "line 3: control characters are not allowed"),
         (f"a: 0x{'f' * 4301}", "line 1, column 4: the number 0xffffffffff… has 4303 characters, at most 100"),
         (f"a: {'1' * 4301}", "the number 111111111111… has 4301 characters, at most 100"),
         ("a: 1.0e+999", "the number 1.0e+999 is too large"),
@@ -58,6 +59,19 @@ def test_a_usual_mistake_is_named(text: str, said: str) -> None:
     with pytest.raises(DocumentError) as refused:
         load_yaml_documents(text)
     assert said in refused.value.message
+
+
+@pytest.mark.parametrize("text", ["hunter2\na: 1", "a:\n\xa0hunter2: 1"])
+def test_a_syntax_error_does_not_quote_a_line_that_may_be_a_secret(text: str) -> None:
+    with pytest.raises(DocumentError) as refused:
+        load_yaml_documents(text)
+    assert "hunter2" not in refused.value.message
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("text", ["a: |\r\n  é\r\n  b\r\n", '{\r\n  "a": "é\\nb\\n"\r\n}\r\n'], ids=["YAML", "JSON"])
+def test_a_file_from_windows_has_the_same_values(text: str, encoding: str) -> None:
+    assert load_yaml_documents(text.encode(encoding)) == [{"a": "é\nb\n"}]
 
 
 @pytest.mark.parametrize(

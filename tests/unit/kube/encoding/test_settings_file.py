@@ -37,6 +37,7 @@ def test_every_usual_encoding_and_line_end_reads_the_same(read, encoding, line_e
         (b"name: M\xfcller\n", "UTF-8"),
         ("port: 1\nport: 2\n", "line 2, column 1: the key 'port' is repeated"),
         ("a:\n\xa0\xa0b: 1\n", "no-break space"),
+        ("a: 1\n\x1a", "line 2: remove the control character"),
         ("- 1\n", "want names and values"),
         ("a: 1\n---\nb: 2\n", "2 documents"),
     ],
