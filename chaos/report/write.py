@@ -103,13 +103,14 @@ def _trial_suite(trial: TrialReport) -> Element:
 
 def _rule_case(suite: str, finding: Finding) -> Element:
     said = "\n".join([*([finding.note] if finding.note else []), *finding.violations])
+    outcome = None
     if finding.verdict is Verdict.FAIL:
         message = f"{finding.violated} violations in {finding.checked} checked"
         outcome = element("failure", said, message=message, type="FAIL")
     elif finding.verdict is Verdict.INCONCLUSIVE:
         outcome = element("error", said, message=finding.note or "too little to tell", type="INCONCLUSIVE")
-    else:
-        outcome = element("system-out", finding.note) if finding.note else None
+    elif finding.note:
+        outcome = element("system-out", finding.note)
     return element("testcase", outcome, classname=suite, name=finding.rule, time=0)
 
 
