@@ -2,8 +2,9 @@
 
 Usage: python patroni_reader.py KEY LAST-VALUE CURRENT-MEMBER OTHER-MEMBER
 
-The program learns the term from the current member, and prints "ready". Then it asks the other member until that
-answers with the last value. It prints each value that Patroni accepted, and "refused" for each other answer.
+The program reads from the other member, prints "connected", and waits for a line. It then learns the term from the
+current member, and prints "ready". After that it asks the other member until that answers with the last value. It
+prints each value that Patroni accepted, and "refused" for each other answer.
 """
 
 import base64
@@ -16,8 +17,12 @@ from patroni.dcs.etcd3 import Etcd3Client
 
 key, last, current, other = sys.argv[1:]
 logging.disable()
-settings = {"hosts": [f"http://{current}"], "use_proxies": True, "protocol": "http", "retry_timeout": 30}
+settings = {"hosts": [f"http://{other}"], "use_proxies": True, "protocol": "http", "retry_timeout": 30}
 client = Etcd3Client(settings, DnsCachingResolver())
+client.range(key)
+print("connected", flush=True)
+input()
+client.set_base_uri(f"http://{current}")
 client.range(key)
 print("ready", flush=True)
 value = None

@@ -132,17 +132,18 @@ async def test_patroni_accepts_no_former_value_from_a_replica_that_has_missed_an
         behind, second = (name for name in members.endpoints if name != first)
         async with EtcdClient([members.endpoints[behind]]) as etcd:
             await etcd.put(b"leader", b"former")
+        http = {replica.name: replica.metrics for replica in members.cluster.spec.replicas}
+        script = Path(suites.__file__).with_name("patroni_reader.py")
+        command = (python, "-I", script, "leader", "present", http[second], http[behind])
+        reader = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert await reader.stdout.readline() == b"connected\n"
         members.signal(behind, signal.SIGSTOP)
         async with EtcdClient([members.endpoints[first]]) as etcd:
             for _ in range(100):
                 await etcd.put(b"backlog", os.urandom(200_000))
             await etcd.put(b"leader", b"present")
         qd.ok("--endpoints", members.endpoints[first], "leader", "move", second)
-        http = {replica.name: replica.metrics for replica in members.cluster.spec.replicas}
-        script = Path(suites.__file__).with_name("patroni_reader.py")
-        reader = await asyncio.create_subprocess_exec(
-            python, "-I", script, "leader", "present", http[second], http[behind], stdout=subprocess.PIPE
-        )
+        reader.stdin.write(b"\n")
         assert await reader.stdout.readline() == b"ready\n"
         members.signal(behind, signal.SIGCONT)
         answers = (await reader.communicate())[0].decode().split()
