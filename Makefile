@@ -305,7 +305,7 @@ sim: setup-dev ## Simulate clusters with faults in virtual time
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 	@$(if $(SEED),,PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(SEEDS))
 
-fuzz: setup-dev ## Fuzz our parsers of network input; installs atheris
+fuzz: setup-dev ## Fuzz our own parsers; installs atheris
 ## ONLY="NAME ..."         only these targets of tests/fuzz
 ## FUZZ_S=60               the time in seconds for each target
 	@$(PIP) install --no-deps --require-hashes -r requirements/fuzz.txt

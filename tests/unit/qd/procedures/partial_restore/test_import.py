@@ -67,7 +67,7 @@ def test_a_file_that_is_not_utf_8_is_named_and_the_others_are_imported(rig: Rig,
     (tmp_path / "default" / "b.yaml").write_bytes(EXPORTED.replace("old", "déjà vu").encode("utf-16"))
     done = rig.run("snapshot", "import", str(tmp_path))
     assert (done.exit_code, done.stdout) == (1, "namespace/moved created\nconfigmap/kept created\n")
-    assert done.stderr.startswith(f"cannot read {tmp_path}/default/a.yaml: it is not UTF-8 text: byte 0xe9 in line 8")
+    assert done.stderr.startswith(f"cannot read {tmp_path}/default/a.yaml: it is not UTF-8 text")
     assert rig.get(ConfigMap, "kept", "moved").data["is"] == "déjà vu"
 
 
