@@ -17,8 +17,10 @@ from patroni.dcs.etcd3 import Etcd3Client
 
 key, last, current, other = sys.argv[1:]
 logging.disable()
-settings = {"hosts": [f"http://{other}"], "use_proxies": True, "protocol": "http", "retry_timeout": 30}
+hosts = [f"http://{other}", f"http://{current}"]
+settings = {"hosts": hosts, "use_proxies": True, "protocol": "http", "retry_timeout": 30}
 client = Etcd3Client(settings, DnsCachingResolver())
+client.set_base_uri(f"http://{other}")
 client.range(key)
 print("connected", flush=True)
 input()
