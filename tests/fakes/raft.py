@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
-from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
+from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Proposal
 from controlplane.raft.types import (
     AddMember,
     Applied,
@@ -106,6 +106,10 @@ class FakeRaft:
         """Make the next proposal fail before it leaves this replica."""
         self._next.append((NeverSent(reason), False))
 
+    def commit(self, command: Command) -> None:
+        """Apply a command at once, regardless of the faults. This needs no event loop."""
+        self._append(Proposal(payload=command.SerializeToString()))
+
     def hold(self) -> None:
         """Make proposals and read barriers wait from now on."""
         self._gate.clear()
@@ -133,6 +137,10 @@ class FakeRaft:
             request_id=request_id, born_index=first_attempt_index or self.machine.applied_index, payload=payload
         )
         self.proposals.append(proposal)
+        result = self._append(proposal)
+        return result if outcome is None else outcome
+
+    def _append(self, proposal: Proposal) -> Applied:
         shared = self._shared
         shared.index += 1
         reply = b""
@@ -142,7 +150,7 @@ class FakeRaft:
                 reply = replica._catch_up()
             elif not replica.lags:
                 replica._catch_up()
-        return Applied(reply, shared.index) if outcome is None else outcome
+        return Applied(reply, shared.index)
 
     def _catch_up(self) -> bytes:
         """Apply all outstanding entries, and return the last reply."""

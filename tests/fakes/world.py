@@ -18,7 +18,6 @@ from controlplane.client.shared import CATCH_UP_S, SharedInformers
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler.scheduler import Scheduler
 from tests.fakes.api import FakeApi
 from tests.fakes.iterations import run_iterations
@@ -60,10 +59,9 @@ class World:
         self.kubelet_runs = True
         self.running: list[asyncio.Task[None]] = []
 
-    async def lead(self, term: int = 1) -> None:
+    async def lead(self) -> None:
         """Start a leadership term. From now on, the fences of earlier terms are refused."""
-        self.api.fence_revision = term
-        fence = api_pb2.Fence(key=b"/quarterdeck/leader", mod_revision=term)
+        fence = self.api.begin_term()
         await self.manager.lead(fence)
         await self.scheduler.lead(fence)
         await self.settle()
@@ -73,7 +71,7 @@ class World:
         await self.manager.stop_leading()
         await self.scheduler.stop_leading()
 
-    async def settle(self, quiet_turns: int = 60) -> None:
+    async def settle(self, quiet_turns: int = 150) -> None:
         """Run until the cluster has not changed during this number of event loop iterations."""
         for _ in range(200):
             before = self.api.revision

@@ -10,7 +10,7 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import metrics
-from controlplane.client.events import EVENTS_WAITING_MAX, ComponentEvents, EventRecorder
+from controlplane.client.events import ComponentEvents, EventRecorder
 from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node
 from tests.fakes.api import FakeApi
@@ -177,12 +177,15 @@ async def test_a_name_of_full_length_leaves_room_for_the_suffix(api: FakeApi, re
     assert len(event.message) == 1_024
 
 
-async def test_the_queue_is_bounded_and_dropped_events_are_counted(api: FakeApi, recorder: EventRecorder) -> None:
+async def test_the_queue_is_bounded_and_dropped_events_are_counted(
+    api: FakeApi, recorder: EventRecorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controlplane.client.events.EVENTS_WAITING_MAX", 100)
     dropped = metrics.EVENTS_DROPPED._value.get()
-    for i in range(EVENTS_WAITING_MAX + 5):
+    for i in range(105):
         recorder.event(pod(f"p{i}", 1), "Normal", "Pulled", "m")
     await recorder.flush()
-    assert len(api.all(Event)) == EVENTS_WAITING_MAX
+    assert len(api.all(Event)) == 100
     assert metrics.EVENTS_DROPPED._value.get() - dropped == 5
 
 

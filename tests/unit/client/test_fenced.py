@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from controlplane.client.fenced import LEADER_KEY, FencedClient, NotLeadingError
+from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ConflictError, FencedError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
@@ -16,13 +16,14 @@ from tests.fakes.api import FakeApi
 Write = Callable[[FencedClient], Awaitable[object]]
 
 
-def pod() -> Pod:
-    return Pod(metadata=ObjectMeta(name="p", namespace="default"))
+def pod(**labels: str) -> Pod:
+    metadata = ObjectMeta(name="p", namespace="default", labels=labels)
+    return Pod(metadata=metadata, spec={"containers": [{"name": "c", "image": "v1"}]})
 
 
 WRITES: dict[str, Write] = {
     "create": lambda c: c.create(ConfigMap(metadata=ObjectMeta(name="new", namespace="default"))),
-    "update": lambda c: c.update(pod()),
+    "update": lambda c: c.update(pod(changed="yes")),
     "update_status": lambda c: c.update_status(pod()),
     "delete": lambda c: c.delete(Pod, "p", namespace="default"),
     "bind": lambda c: c.bind([api_pb2.Binding(namespace="default", name="p", node_name="n")]),
@@ -35,22 +36,24 @@ async def test_every_write_needs_a_fence_and_a_stale_fence_ends_the_leadership(w
     api.put(pod())
     ended: list[str] = []
     client = FencedClient(api, lambda: ended.append("ended"))
+    stale = api.begin_term()
+    current = api.begin_term()
     before = api.revision
     with pytest.raises(NotLeadingError):
         await write(client)
-    api.fence_revision = 2
-    client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=1))
+    client.grant(stale)
     with pytest.raises(FencedError):
         await write(client)
     assert (api.revision, client.leading, ended) == (before, False, ["ended"])
-    client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=2))
+    client.grant(current)
     await write(client)
     assert client.leading
 
 
 async def test_discard_spares_another_object_of_the_same_name_and_accepts_a_missing_one() -> None:
-    client = FencedClient(FakeApi())
-    client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=1))
+    api = FakeApi()
+    client = FencedClient(api)
+    client.grant(api.begin_term())
     meta = (await client.create(pod())).metadata
     assert not await client.discard(Pod, ObjectMeta(name="p", namespace="default", uid="earlier"))
     changed = await client.get(Pod, "p", namespace="default")

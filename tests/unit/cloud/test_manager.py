@@ -44,6 +44,7 @@ def balanced(**spec: Any) -> Service:
     made = Service()
     made.metadata.name, made.metadata.namespace = "web", "default"
     made.spec.type = "LoadBalancer"
+    made.spec.ports.add(port=80)
     for name, value in spec.items():
         setattr(made.spec, name, value)
     return made

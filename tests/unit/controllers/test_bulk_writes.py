@@ -77,7 +77,8 @@ async def test_large_sets_and_a_deleted_namespace_share_one_limit_on_a_slow_repl
 
             return written
 
-        w.api.put(Namespace(metadata={"name": "old", "deletionTimestamp": {"seconds": 1}}))
+        w.api.put(Namespace(metadata={"name": "old"}))
+        await w.api.delete(Namespace, "old")
         for number in range(64):
             old = pod(f"p{number}")
             old.metadata.namespace = "old"

@@ -1,4 +1,4 @@
-"""The controllers and the scheduler together on a fake API: the behaviour that users see, also during faults."""
+"""The controllers and the scheduler together: the behaviour that users see, also during faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.fakes.world import World, world
 from tests.unit.controllers.loops_support import service
-from tests.unit.controllers.objects import node, pod
+from tests.unit.controllers.objects import node, pod, replica_set
 
 
 def deployment(replicas: int, image: str = "v1", **labels: str) -> Deployment:
@@ -96,12 +96,7 @@ async def test_a_large_set_is_not_looked_at_for_each_pod_but_replaces_a_lost_one
     async with world([Counted]) as w:
         await w.lead()
         w.kubelet_runs = False
-        made = ReplicaSet()
-        made.metadata.name, made.metadata.namespace = "web", "default"
-        made.spec.replicas = 200
-        made.spec.selector.matchLabels["app"] = "web"
-        made.spec.template.metadata.labels["app"] = "web"
-        await w.api.create(made)
+        await w.api.create(replica_set(200))
         await w.settle()
         assert len(w.pods(app="web")) == 200
         looks = 0
@@ -112,7 +107,7 @@ async def test_a_large_set_is_not_looked_at_for_each_pod_but_replaces_a_lost_one
         assert looks == 0
         await w.pass_time(0.1)
         assert looks <= 2
-        stored = w.api.peek(ReplicaSet, "web", "default")
+        stored = w.api.peek(ReplicaSet, "rs", "default")
         assert stored is not None
         assert stored.status.readyReplicas == 200
         w.api.remove(Pod, w.pods(app="web")[0].metadata.name, "default")
@@ -481,14 +476,14 @@ async def test_a_namespace_that_cannot_be_emptied_is_looked_at_less_and_less() -
 
 async def test_a_fenced_write_ends_the_term_at_once() -> None:
     async with world() as w:
-        await w.lead(term=1)
+        await w.lead()
         await w.api.create(deployment(1))
         await w.settle()
-        w.api.fence_revision = 2  # another replica has become the leader
+        w.api.begin_term()  # another replica has become the leader
         await change(w, replicas=5)
         assert len(w.pods(app="web")) == 1
         assert not w.manager.leading
-        await w.lead(term=3)
+        await w.lead()
         assert len(w.pods(app="web")) == 5
 
 
@@ -510,7 +505,10 @@ async def test_a_bare_pod_that_matches_is_adopted_and_one_that_no_longer_does_is
         rs.spec.replicas = 2
         rs.spec.selector.matchLabels["app"] = "x"
         rs.spec.template.metadata.labels["app"] = "x"
-        bare = Pod(metadata=ObjectMeta(name="bare", namespace="default", labels={"app": "x"}))
+        rs.spec.template.spec.containers.add(name="web", image="v1")
+        bare = Pod(
+            metadata=ObjectMeta(name="bare", namespace="default", labels={"app": "x"}), spec=rs.spec.template.spec
+        )
         w.api.put(bare)
         w.api.put(rs)
         await w.settle()

@@ -1,6 +1,4 @@
-"""The controllers and the scheduler on the real API server and store, over a fake Raft that commits at once.
-
-They check that the real API behaves like the fake API of the other tests."""
+"""The controllers and the scheduler on a bootstrapped API server with all admission plugins."""
 
 from __future__ import annotations
 

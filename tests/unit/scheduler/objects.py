@@ -54,7 +54,7 @@ def pod(
     made.metadata.labels.update(labels or {})
     if owner:
         made.metadata.ownerReferences.add(kind="ReplicaSet", name=owner, uid=f"uid-{owner}", controller=True)
-    container = made.spec.containers.add(name="c")
+    container = made.spec.containers.add(name="c", image="v1")
     for resource, amount in {"cpu": cpu, "memory": memory, **resources}.items():
         if amount:
             container.resources.requests[resource.replace("__", "/")].string = amount

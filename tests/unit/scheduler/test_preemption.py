@@ -231,7 +231,7 @@ async def test_a_new_leader_waits_for_the_pods_that_the_one_before_evicted() -> 
         before = going(w)
         async with world([], nodes=0, api=w.api) as other:
             other.kubelet_runs = False
-            await other.lead(term=2)
+            await other.lead()
             await other.pass_time(400, step_s=20)
             assert going(other) == before
             finish(other)
@@ -243,11 +243,11 @@ async def test_a_leader_that_lost_its_term_in_the_middle_evicts_in_the_next() ->
     async with world([], nodes=1) as w:
         await w.lead()
         await fill(w, 2)
-        w.api.fence_revision = 2  # another replica leads
+        w.api.begin_term()  # another replica leads
         w.api.put(pod("urgent", cpu="2", priority=10))
         await w.settle()
         assert not going(w)
-        await w.lead(term=3)
+        await w.lead()
         await w.settle()
         assert len(going(w)) == 1
 

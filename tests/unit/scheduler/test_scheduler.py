@@ -1,5 +1,5 @@
-"""The scheduler's loop on a fake API: binding, refused bindings, events and leadership terms. ``test_plan`` covers the
-choice of nodes."""
+"""The scheduler's loop: binding, refused bindings, events and leadership terms. ``test_plan`` covers the choice of
+nodes."""
 
 from __future__ import annotations
 
@@ -277,7 +277,7 @@ async def test_room_kept_for_a_pod_that_was_deleted_meanwhile_goes_to_the_next_a
         ) -> Sequence[api_pb2.BindResult]:
             if self.peek(Pod, "a", "default") is not None:
                 self.remove(Pod, "a", "default")
-            return [self._bind_one(binding) for binding in bindings]
+            return await super().bind(bindings, fence=fence)
 
     async with world([], nodes=1, api=Late()) as w:
         await w.lead()
@@ -299,13 +299,13 @@ async def test_an_outcome_nobody_learned_binds_once_and_never_overcommits() -> N
 
 async def test_a_deposed_leader_binds_nothing_and_a_new_term_goes_on() -> None:
     async with world([], nodes=1) as w:
-        await w.lead(term=1)
-        w.api.fence_revision = 2
+        await w.lead()
+        w.api.begin_term()
         submit(w, pod("a"))
         await w.settle()
         assert bound(w) == {}
         assert not w.scheduler.leading
-        await w.lead(term=3)
+        await w.lead()
         assert set(bound(w)) == {"a"}
 
 

@@ -1,4 +1,4 @@
-"""The garbage collector on a fake API: owners, dependents and ownership cycles."""
+"""The garbage collector: owners, dependents and ownership cycles."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_an_owner_goes_when_its_last_dependent_no_longer_blocks_it() -> No
         assert names(w) == ["b"]
 
 
-async def test_on_the_real_api_a_circle_goes_and_an_object_that_owns_itself_stays_until_it_is_released() -> None:
+async def test_beside_all_controllers_a_circle_goes_and_an_object_that_owns_itself_stays_until_it_is_released() -> None:
     async with replica() as r:
         own_one, a, b, c = [
             await r.client.create(ConfigMap(metadata=ObjectMeta(name=name, namespace="default")))

@@ -106,8 +106,8 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     backend = await asyncio.start_server(echo, BACKEND, port)
     endpoints = endpoint_slice((BACKEND, True), port=port)
     endpoints.metadata.name, endpoints.endpoints[0].hostname = "web-1", "web-0"
-    await api.create(service(ip=VIP, port=port))
-    await api.create(endpoints)
+    api.put(service(ip=VIP, port=port))
+    api.put(endpoints)
     proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=lambda *_: None)
     names = DnsServer(ClusterNames(proxy), "127.0.0.1", port, synced=proxy.wait_synced, upstreams=list)
     faults = FaultServer(proxy, clock, names)

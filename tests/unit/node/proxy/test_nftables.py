@@ -190,17 +190,17 @@ async def rig(hosts: Hosts) -> AsyncIterator[Rig]:
 @pytest.mark.hosts
 @pytest.mark.slow
 async def test_containers_and_the_node_reach_every_endpoint_and_a_pod_reaches_itself(rig: Rig) -> None:
-    await rig.api.create(service(ip=VIP))
-    await rig.api.create(rig.slice("one", "two"))
+    rig.api.put(service(ip=VIP))
+    rig.api.put(rig.slice("one", "two"))
     node, one, two = (rig.hosts.address(name) for name in ("node", "one", "two"))
     await rig.until("one", {f"{one} {node}", f"{two} {node}"})
     assert {said.split()[0] for said in await rig.ask("node", times=20)} == {one, two}
 
     moved = rig.slice("two")
-    await rig.api.update(moved)
+    rig.api.put(moved)
     await rig.until("one", {f"{two} {node}"})
     moved.endpoints[0].conditions.ready = False
-    await rig.api.update(moved)
+    rig.api.put(moved)
     await rig.until("one", {"refused"})
     assert await rig.ask("node") == ["refused"]
 
@@ -210,8 +210,8 @@ async def test_containers_and_the_node_reach_every_endpoint_and_a_pod_reaches_it
 async def test_containers_whose_addresses_are_the_runtimes_own_reach_themselves_and_each_other(rig: Rig) -> None:
     """Regression: on a node with containerd, containers could not reach any pod on their own bridge."""
     rig.proxy._pods = lambda: "10.244.0.0/24"
-    await rig.api.create(service(ip=VIP))
-    await rig.api.create(rig.slice("one", "two"))
+    rig.api.put(service(ip=VIP))
+    rig.api.put(rig.slice("one", "two"))
     node, one, two = (rig.hosts.address(name) for name in ("node", "one", "two"))
     async with asyncio.timeout(60):
         while set(await rig.ask("one", times=12, wait_s=1.0)) != {f"{one} {node}", f"{two} {node}"}:
@@ -256,19 +256,19 @@ async def test_what_is_on_loopback_is_relayed_to_containers(monkeypatch: pytest.
     proxy = NftablesProxy(
         api, clock=SystemClock(), rand=SeededRand(1), report=lambda *_: None, place=place, containers=True
     )
-    await api.create(service(ip="127.0.0.1", port=port))
+    api.put(service(ip="127.0.0.1", port=port))
     found = endpoint_slice(("127.0.0.1", True), port=server.sockets[0].getsockname()[1])
     found.metadata.name = "web-1"
-    await api.create(found)
+    api.put(found)
     await proxy.start()
     try:
         await until(port, {"the API server"})
         assert f"127.0.0.1 . tcp . {port} : goto" not in "".join(told)
         moved = await api.get(EndpointSlice, "web-1", namespace="default")
         moved.endpoints[0].addresses[0] = "192.0.2.9"
-        await api.update(moved)
+        api.put(moved)
         await eventually(lambda: f"127.0.0.1 . tcp . {port} : goto" in "".join(told), timeout_s=60)
-        await api.update(found)
+        api.put(found)
         await until(port, {"the API server"})
     finally:
         await proxy.stop(leave=True)
@@ -279,15 +279,15 @@ async def test_what_is_on_loopback_is_relayed_to_containers(monkeypatch: pytest.
 @pytest.mark.hosts
 @pytest.mark.slow
 async def test_a_client_keeps_its_endpoint_under_session_affinity_and_gets_another_when_it_leaves(rig: Rig) -> None:
-    await rig.api.create(service(ip=VIP, sessionAffinity="ClientIP"))
-    await rig.api.create(rig.slice("one", "two"))
+    rig.api.put(service(ip=VIP, sessionAffinity="ClientIP"))
+    rig.api.put(rig.slice("one", "two"))
     async with asyncio.timeout(60):
         while (first := set(await rig.ask("one", times=20))) & {"refused", "silence"}:
             pass
     assert len(first) == 1
     (kept,) = {said.split()[0] for said in first}
     left = "two" if kept == rig.hosts.address("one") else "one"
-    await rig.api.update(rig.slice(left, "node"))
+    rig.api.put(rig.slice(left, "node"))
     async with asyncio.timeout(60):
         while kept in {said.split()[0] for said in await rig.ask("one", times=6)}:
             pass
@@ -303,7 +303,7 @@ async def test_addresses_for_clients_outside_follow_their_policy(rig: Rig) -> No
     made.spec.loadBalancerSourceRanges.extend([f"{rig.hosts.address('one')}/32", "10.0.0.0/8", "10.1.0.0/16"])
     made.status.loadBalancer.ingress.add(ip="10.96.9.9")
     rig.api.put(made)
-    await rig.api.create(rig.slice("node", "two"))
+    rig.api.put(rig.slice("node", "two"))
     node, one, two = (rig.hosts.address(name) for name in ("node", "one", "two"))
     # The pod range does not contain the clients outside the cluster.
     rig.proxy._pods = lambda: "10.244.0.0/24"
@@ -323,14 +323,14 @@ async def test_addresses_for_clients_outside_follow_their_policy(rig: Rig) -> No
 async def test_datagrams_are_led_too(rig: Rig) -> None:
     made, behind = service(ip=VIP), rig.slice("two")
     made.spec.ports[0].protocol = behind.ports[0].protocol = "UDP"
-    await rig.api.create(made)
-    await rig.api.create(behind)
+    rig.api.put(made)
+    rig.api.put(behind)
     heard = f"{rig.hosts.address('two')} {rig.hosts.address('node')}"
     async with asyncio.timeout(60):
         while await rig.ask("one", kind=2, wait_s=0.5) != [heard]:
             pass
         behind.endpoints[0].conditions.ready = False
-        await rig.api.update(behind)
+        rig.api.put(behind)
         while await rig.ask("one", kind=2, wait_s=0.5) != ["refused"]:
             pass
 
@@ -342,8 +342,8 @@ async def test_a_stream_of_datagrams_leaves_an_endpoint_that_left(rig: Rig) -> N
     it."""
     made, behind = service(ip=VIP), rig.slice("two")
     made.spec.ports[0].protocol = behind.ports[0].protocol = "UDP"
-    await rig.api.create(made)
-    await rig.api.create(behind)
+    rig.api.put(made)
+    rig.api.put(behind)
     command = [*rig.hosts.enter("one"), sys.executable, "-c", STREAM, VIP, "80"]
     client = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     assert client.stdout is not None
@@ -352,7 +352,7 @@ async def test_a_stream_of_datagrams_leaves_an_endpoint_that_left(rig: Rig) -> N
             assert (await client.stdout.readline()).decode().split()[0] == rig.hosts.address("two")
             moved = rig.slice("one")
             moved.ports[0].protocol = "UDP"
-            await rig.api.update(moved)
+            rig.api.put(moved)
             assert (await client.stdout.readline()).decode().split()[0] == rig.hosts.address("one")
     finally:
         client.kill()
@@ -362,13 +362,13 @@ async def test_a_stream_of_datagrams_leaves_an_endpoint_that_left(rig: Rig) -> N
 @pytest.mark.hosts
 @pytest.mark.slow
 async def test_a_table_that_somebody_removed_is_made_anew_with_the_next_change(rig: Rig) -> None:
-    await rig.api.create(service(ip=VIP))
-    await rig.api.create(rig.slice("two"))
+    rig.api.put(service(ip=VIP))
+    rig.api.put(rig.slice("two"))
     heard = {f"{rig.hosts.address('two')} {rig.hosts.address('node')}"}
     await rig.until("one", heard)
     command = [*rig.hosts.enter("node"), "nft", "delete", "table", "ip", rig.proxy.table]
     await asyncio.to_thread(subprocess.run, command, check=True)
-    await rig.api.create(service("other", ip="10.96.0.2"))
+    rig.api.put(service("other", ip="10.96.0.2"))
     await rig.until("one", heard)
     await rig.api.delete(Service, "other", namespace="default")
     await rig.until("one", heard)
@@ -448,7 +448,7 @@ async def test_an_agent_that_never_served_leaves_the_table_of_the_one_that_does(
 async def test_an_agent_that_leaves_its_pods_to_the_next_leaves_the_table_too(kernel: Kernel) -> None:
     """Regression: while an agent was upgraded, nobody on its machine reached a Service."""
     kernel.install()
-    await kernel.api.create(service(ip=VIP))
+    kernel.api.put(service(ip=VIP))
     proxy = kernel.proxy()
     await proxy.start()
     await kernel.until_made()
@@ -458,7 +458,7 @@ async def test_an_agent_that_leaves_its_pods_to_the_next_leaves_the_table_too(ke
 
 async def test_a_program_that_cannot_be_run_is_tried_again(kernel: Kernel) -> None:
     """Regression: while a package upgrade replaced nft, the proxy ended for good and logged nothing."""
-    await kernel.api.create(service(ip=VIP))
+    kernel.api.put(service(ip=VIP))
     proxy = kernel.proxy()
     await proxy.start()
     for _ in range(20):
@@ -485,7 +485,7 @@ async def test_the_proxy_stops_at_any_moment_of_the_start_of_nft(kernel: Kernel,
 async def test_a_table_that_somebody_removed_comes_back_without_a_change(kernel: Kernel) -> None:
     """Regression: restarting the machine's firewall removed all Services until the next change of a Service."""
     kernel.install()
-    await kernel.api.create(service(ip=VIP))
+    kernel.api.put(service(ip=VIP))
     proxy = kernel.proxy()
     await proxy.start()
     await kernel.until_made()
@@ -553,10 +553,10 @@ async def test_under_the_policy_local_only_the_nodes_own_clients_reach_other_nod
     rig.proxy._pods = lambda: f"{one}/32"
     made = service(ip=VIP, type="NodePort", externalTrafficPolicy="Local")
     made.spec.ports[0].nodePort = 30_080
-    await rig.api.create(made)
-    await rig.api.create(rig.slice("two"))
+    rig.api.put(made)
+    rig.api.put(rig.slice("two"))
     for client in ("node", "one"):
         await rig.until(client, {f"{two} {node}"}, node, 30_080)
     assert await rig.ask("two", node, 30_080) == ["refused"]
-    await rig.api.update(rig.slice("node"))
+    rig.api.put(rig.slice("node"))
     await rig.until("two", {f"{node} {two}"}, node, 30_080)

@@ -178,7 +178,7 @@ async def test_a_service_gets_events_about_other_programs_and_takes_its_port_onc
                 clock.advance(1)
                 await asyncio.sleep(0)
 
-    await api.create(service(ip=IP, port=port))
+    api.put(service(ip=IP, port=port))
     proxy = UserspaceProxy(api, clock=clock, rand=SeededRand(1), report=report)
     with stranger(TCP, port):
         await proxy.start()

@@ -65,8 +65,8 @@ async def test_the_userspace_proxy_keeps_a_connection_while_its_machine_is_silen
     async with await asyncio.start_server(echo, ONE, 0) as server, asyncio.timeout(60):
         made = endpoint_slice((ONE, True), port=server.sockets[0].getsockname()[1])
         made.metadata.name = "web-1"
-        await api.create(service(ip=VIP, port=port))
-        await api.create(made)
+        api.put(service(ip=VIP, port=port))
+        api.put(made)
         await proxy.start()
         await proxy.wait_serving()
         reader, writer = await asyncio.open_connection(VIP, port)

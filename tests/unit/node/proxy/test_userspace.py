@@ -58,16 +58,16 @@ async def test_listeners_and_endpoints_follow_the_api(backends: tuple[list[str],
     port = free_port(VIP)
     reports = Reports()
     proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=reports)
-    await api.create(service(ip=VIP, port=port))
+    api.put(service(ip=VIP, port=port))
     both = endpoint_slice((ips[0], True), (ips[1], True), port=backend_port)
     both.metadata.name = "web-1"
-    await api.create(both)
+    api.put(both)
     await proxy.start()
     await until(port, set(ips))
 
     suspect = await api.get(EndpointSlice, "web-1", namespace="default")
     suspect.endpoints[0].conditions.ready = False
-    await api.update(suspect)
+    api.put(suspect)
     await until(port, {ips[1]})
 
     await api.delete(Service, "web", namespace="default")
@@ -84,14 +84,14 @@ async def test_an_address_that_cannot_be_bound_is_reported_once_and_stops_nothin
     port = free_port(VIP)
     reports = Reports()
     proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=reports)
-    await api.create(service("elsewhere", ip="192.0.2.1", port=port))
-    await api.create(service(ip=VIP, port=port))
+    api.put(service("elsewhere", ip="192.0.2.1", port=port))
+    api.put(service(ip=VIP, port=port))
     one = endpoint_slice((ips[0], True), port=backend_port)
     one.metadata.name = "web-1"
-    await api.create(one)
+    api.put(one)
     await proxy.start()
     await until(port, {ips[0]})
-    await api.create(service("later", ip="127.0.0.1", port=free_port(VIP)))
+    api.put(service("later", ip="127.0.0.1", port=free_port(VIP)))
     await until(port, {ips[0]})
     await proxy.stop()
     assert [(name, reason) for name, reason, _ in reports.said] == [("elsewhere", "ListenFailed")]
@@ -103,7 +103,7 @@ async def test_a_service_of_sctp_says_that_it_is_not_served() -> None:
     api, reports = FakeApi(), Reports()
     made = service(ip=VIP)
     made.spec.ports[0].protocol = "SCTP"
-    await api.create(made)
+    api.put(made)
     proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=reports)
     await proxy.start()
     await eventually(lambda: reports.said)
@@ -118,12 +118,12 @@ async def test_a_node_without_endpoints_of_its_own_leaves_a_local_service_to_the
     ips, backend_port = backends
     api = FakeApi()
     port = free_port(VIP)
-    await api.create(service(ip=VIP, port=port, internalTrafficPolicy="Local"))
+    api.put(service(ip=VIP, port=port, internalTrafficPolicy="Local"))
     both = endpoint_slice((ips[0], True), (ips[1], True), port=backend_port)
     both.metadata.name = "web-1"
     both.endpoints[0].nodeName = "n1"
     both.endpoints[1].nodeName = "n2"
-    await api.create(both)
+    api.put(both)
     proxies = [
         UserspaceProxy(
             api, clock=SystemClock(), rand=SeededRand(n), report=Reports(), place=ProxyLocation(node=f"n{n}")
@@ -136,11 +136,11 @@ async def test_a_node_without_endpoints_of_its_own_leaves_a_local_service_to_the
 
     moved = await api.get(EndpointSlice, "web-1", namespace="default")
     moved.endpoints[1].conditions.ready = False
-    await api.update(moved)
+    api.put(moved)
     await until(port, {ips[0]})
     moved = await api.get(EndpointSlice, "web-1", namespace="default")
     moved.endpoints[1].conditions.ready = True
-    await api.update(moved)
+    api.put(moved)
     await until(port, set(ips))
     for proxy in proxies:
         await proxy.stop()
@@ -160,11 +160,11 @@ async def test_a_connection_to_an_endpoint_that_ends_is_finished_though_its_node
 
     server = await asyncio.start_server(slowly, ips[0], 0)
     api, port = FakeApi(), free_port(VIP)
-    await api.create(service(ip=VIP, port=port, internalTrafficPolicy="Local"))
+    api.put(service(ip=VIP, port=port, internalTrafficPolicy="Local"))
     one = endpoint_slice((ips[0], True), port=server.sockets[0].getsockname()[1])
     one.metadata.name = "web-1"
     one.endpoints[0].nodeName = "n1"
-    await api.create(one)
+    api.put(one)
     proxy = UserspaceProxy(
         api, clock=SystemClock(), rand=SeededRand(1), report=Reports(), place=ProxyLocation(node="n1")
     )
@@ -176,7 +176,7 @@ async def test_a_connection_to_an_endpoint_that_ends_is_finished_though_its_node
     writer.write(b"question\n")
     gone = await api.get(EndpointSlice, "web-1", namespace="default")
     gone.endpoints[0].conditions.ready = False
-    await api.update(gone)
+    api.put(gone)
     async with asyncio.timeout(60):
         while (other := await connected(port)) is not None:
             other[1].close()
@@ -192,10 +192,10 @@ async def test_an_external_address_of_another_machine_is_nothing_to_report(backe
     api, port, reports = FakeApi(), free_port(VIP), Reports()
     made = service(ip=VIP, port=port)
     made.spec.externalIPs.append("192.0.2.1")
-    await api.create(made)
+    api.put(made)
     one = endpoint_slice((ips[0], True), port=backend_port)
     one.metadata.name = "web-1"
-    await api.create(one)
+    api.put(one)
     proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=reports)
     await proxy.start()
     await until(port, {ips[0]})
@@ -211,10 +211,10 @@ async def test_an_address_that_is_none_stops_no_other_service(backends: tuple[li
     wrong = service("a", ip="127.0.0.2", port=port, type="LoadBalancer")
     wrong.status.loadBalancer.ingress.add(ip=text)
     api.put(wrong)
-    await api.create(service(ip=VIP, port=port))
+    api.put(service(ip=VIP, port=port))
     one = endpoint_slice((ips[0], True), port=backend_port)
     one.metadata.name = "web-1"
-    await api.create(one)
+    api.put(one)
     proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=reports)
     await proxy.start()
     await until(port, {ips[0]})
@@ -227,13 +227,13 @@ async def test_an_address_that_is_none_stops_no_other_service(backends: tuple[li
 async def test_a_node_learns_its_zone_from_its_own_endpoints(backends: tuple[list[str], int]) -> None:
     ips, backend_port = backends
     api, port = FakeApi(), free_port(VIP)
-    await api.create(service(ip=VIP, port=port))
+    api.put(service(ip=VIP, port=port))
     both = endpoint_slice((ips[0], True), (ips[1], True), port=backend_port)
     both.metadata.name = "web-1"
     for endpoint, zone in zip(both.endpoints, ("a", "b"), strict=True):
         endpoint.nodeName, endpoint.zone = f"n-{zone}", zone
         endpoint.hints.forZones.add(name=zone)
-    await api.create(both)
+    api.put(both)
     proxy = UserspaceProxy(
         api, clock=SystemClock(), rand=SeededRand(1), report=Reports(), place=ProxyLocation(node="n-other")
     )
@@ -242,7 +242,7 @@ async def test_a_node_learns_its_zone_from_its_own_endpoints(backends: tuple[lis
     elsewhere = endpoint_slice(("127.77.0.9", True), owner="other")
     elsewhere.metadata.name = "other-1"
     elsewhere.endpoints[0].nodeName, elsewhere.endpoints[0].zone = "n-other", "b"
-    await api.create(elsewhere)
+    api.put(elsewhere)
     await until(port, {ips[1]})
     await proxy.stop()
 

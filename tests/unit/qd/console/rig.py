@@ -6,15 +6,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from typing import Any
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.diagnosis.replicas import ReplicaAnswer
-from controlplane.kube.encoding.messages import as_unstructured
-from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod, Service
@@ -24,7 +21,6 @@ from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.qd.console.history import ConsoleHistory
 from controlplane.qd.console.live import LiveSections
 from controlplane.qd.console.server import ConsoleServer
-from controlplane.qd.console.workload import KINDS
 from tests.fakes.api import FakeApi
 
 __all__ = [
@@ -123,24 +119,8 @@ class FakeMachine:
         return f"the link between {one} and {other} is mended"
 
 
-_SENT_AS_JSON = {info_of(kind).as_type: kind for kind in KINDS if info_of(kind).as_type is not kind}
-
-
-def _as_sent(kind: Any, obj: Any) -> Any:
-    return as_unstructured(obj, kind.api_version) if kind in _SENT_AS_JSON else obj
-
-
 class ApiWithLogs(FakeApi):
-    """An API whose logs contain the container's name in red and mark the logs of the previous run. It sends the
-    same kinds as JSON as the real API does."""
-
-    async def list(self, kind: Any, **said: Any) -> Any:
-        found = await super().list(_SENT_AS_JSON.get(kind, kind), **said)
-        return replace(found, items=[_as_sent(kind, one) for one in found.items])
-
-    async def _events(self, kind: Any, *said: Any) -> AsyncIterator[Any]:
-        async for one in super()._events(_SENT_AS_JSON.get(kind, kind), *said):
-            yield one if one.object is None else replace(one, object=_as_sent(kind, one.object))
+    """An API whose logs contain the container's name in red and mark the logs of the previous run."""
 
     async def logs(self, request: LogsRequest) -> AsyncIterator[bytes]:
         yield f"\x1b[1;31m{request.container}\x1b[0m{' before' if request.previous else ''} {MARKUP}\r\n".encode()
