@@ -13,4 +13,6 @@
 
 Controllers share ``expectations`` (writes that the cache does not show yet), ``gathering`` and ``pacing`` (delayed
 reconciles), ``bulk_writes``, ``indexes``, ``ownership`` and ``workload_objects``.
+
+A replica's options are in ``controller_choice`` (which controllers run) and ``autoscaler_settings``.
 """

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from controlplane.api.extension_servers import ExtensionServer, extension_server_of
+from controlplane.base.formats.wording import some_of
 from controlplane.kube.conditions import set_condition
 from controlplane.pb.k8s.core_v1_pb2 import NamespaceStatus
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -75,6 +76,4 @@ def has_empty_extensions(status: NamespaceStatus) -> bool:
 
 def _listing(title: str, counts: Counter[str]) -> str:
     named = [f"{name} ({count})" for name, count in sorted(counts.items())]
-    if len(named) > _NAMED_MAX:
-        named[_NAMED_MAX:] = [f"and {len(named) - _NAMED_MAX} more"]
-    return f"{title}: {', '.join(named)}" if named else ""
+    return f"{title}: {some_of(named, _NAMED_MAX)}" if named else ""

@@ -204,7 +204,7 @@ class VolumeController(Controller):
             elif is_bound(claim) and (own := self._stored.volumes.get(claim.spec.volumeName)) and is_free(own):
                 await self._bind(claim, own)  # a user cleared ``claimRef``, and no other claim may get a volume in use
             return
-        if CLAIM_FINALIZER not in meta.finalizers:  # an earlier release stored it
+        if CLAIM_FINALIZER not in meta.finalizers:  # old format: a claim stored before the API added the finalizer
             await self._change(claim, metadata={"finalizers": [*meta.finalizers, CLAIM_FINALIZER]})
             return
         default = "" if names_class(claim) or claim.spec.volumeName else self._default_class()
@@ -343,7 +343,7 @@ class VolumeController(Controller):
     async def _settle_volume(self, volume: PersistentVolume) -> None:
         meta, ref = volume.metadata, volume.spec.claimRef
         going = meta.HasField("deletionTimestamp")
-        if VOLUME_FINALIZER not in meta.finalizers and not going:  # an earlier release stored it
+        if VOLUME_FINALIZER not in meta.finalizers and not going:  # old format: stored without the finalizer
             await self._change(volume, metadata={"finalizers": [*meta.finalizers, VOLUME_FINALIZER]})
             return
         claim = await self._claim_of(volume)

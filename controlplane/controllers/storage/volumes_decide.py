@@ -199,7 +199,7 @@ def _unsupported(claim: PersistentVolumeClaim, storage_class: StorageClass) -> s
     spec = claim.spec
     if spec.HasField("selector"):
         return "claim Selector is not supported"
-    if "storage" not in spec.resources.requests:  # an earlier release stored it
+    if "storage" not in spec.resources.requests:  # old format: a claim stored before the API required a size
         return "the claim requests no storage; set spec.resources.requests.storage"
     if not set(spec.accessModes) <= _LOCAL_MODES:
         return f"{LOCAL_PROVISIONER} creates each volume on one node; use ReadWriteOnce or ReadWriteOncePod"

@@ -76,4 +76,4 @@ def test_a_condition_keeps_its_time_until_its_status_changes() -> None:
 def test_a_message_names_a_limited_number_of_finalizers() -> None:
     status = NamespaceStatus()
     report_content(status, RemainingContent(finalizers=Counter(f"example.com/{i:03}" for i in range(100))), 0)
-    assert status.conditions[-1].message.endswith("example.com/019 (1), and 80 more")
+    assert status.conditions[-1].message.endswith("example.com/019 (1) and 80 more")
