@@ -74,9 +74,6 @@ class InstalledMachines(Machines):
         pip = (sys.executable, "-m", "pip", "--python", self.program(name, "python"))
         run(*pip, "install", "--no-deps", "--no-index", "--no-compile", *words)
 
-    def command(self, name: str) -> list[str]:
-        return [str(self.program(name)), "--folder", str(self.folder / name)]
-
     def type(self, name: str, *words: str) -> None:
         place = ("--name", name, "--data-dir", str(self.folder / name))
         self.start(name, [str(self.program(name)), *words, *place])

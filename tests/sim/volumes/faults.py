@@ -27,7 +27,7 @@ async def _start_later(world, machine):
     machine.start_agent()
 
 
-def _shut_down(world, machine):
+def shut_down(world, machine):
     if machine.has_session:
         node = world.store.edit("Node", machine.name)
         node.metadata.annotations[STOPPED] = "true"
@@ -55,14 +55,14 @@ async def drained(world, machine):
 
 
 async def reboot(world):
-    _shut_down(world, machine := _machine(world, "clean stop"))
+    shut_down(world, machine := _machine(world, "clean stop"))
     await _start_later(world, machine)
 
 
 async def drain(world):
     async with drained(world, machine := _machine(world, "drain and reboot")):
         if world.random.random() < 0.5:
-            _shut_down(world, machine)
+            shut_down(world, machine)
         else:
             is_cordoned = world.store.objects["Node"][machine.name].spec.unschedulable
             machine.is_stopped_on_purpose |= is_cordoned and world.clock.now_s - machine.session_since_s > 3

@@ -2,20 +2,53 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from controlplane.controllers.backups.failover import ARMED
+from controlplane.kube.backups import FAILOVER_S, node_of
 from tests.sim.violation import ViolationError
+from tests.sim.volumes.faults import shut_down
 from tests.sim.volumes.world import World
 
 _BACKUPS = "controlplane.controllers.backups"
 
 
-@pytest.mark.parametrize("seed", [1, 48, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
+@pytest.mark.parametrize("seed", [1, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
 def test_the_invariants_hold(seed):
-    """Seed 48 finds a fail-over after a planned stop in ``make mutations``. The later ones have found real faults."""
+    """All seeds but the first have found a fault."""
     world = World(seed)
     world.run()
     assert world.writes > 50
+
+
+class _LongStop(World):
+    """The only fault is that a machine with an armed volume stays off for longer than a fail-over takes."""
+
+    def __init__(self, *, is_planned):
+        super().__init__(seed=1)
+        self._is_planned = is_planned
+
+    async def _story(self):
+        await self._set_up()
+        self.spawn(self._tick())
+        await asyncio.sleep(FAILOVER_S)
+        armed = [one for one in self.volumes.values() if ARMED in one.metadata.annotations]
+        machine = self.machines[node_of(armed[0])]
+        if self._is_planned:
+            shut_down(self, machine)
+        else:
+            machine.power_off()
+        await asyncio.sleep(3 * FAILOVER_S)
+        self._ended.set_result(None)
+
+
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_volumes_fail_over_only_after_an_unplanned_stop(is_planned):
+    world = _LongStop(is_planned=is_planned)
+    world.run()
+    assert bool(world.checks.switches) is not is_planned
 
 
 async def _finds_nothing(_self):
