@@ -2,10 +2,13 @@
 
 A write passes these modules in order:
 
-    service     the caller, authorization and the deadline of a call
-    server      which object the call names, and how that object changes
-    lifecycle   identity, generation, status and deletion of an object
-    writes      admission, the transaction, and its retries
+    service, message_calls   translate a gRPC call, as ``controlplane.rest`` translates an HTTP request
+    client_requests          authorization, for both protocols
+    operations               how an object of a kind changes; ``options`` has the other arguments
+    lifecycle                identity, generation, status and deletion of an object
+    writes                   admission, the transaction, and its retries
+
+``server`` assembles these parts for one replica.
 
 The class in ``kind`` describes a kind, and ``registry`` lists the built-in ones. Most other modules implement a
 subresource (``binding``, ``eviction``, ``scale``) or another version of a kind (``autoscaling_v1``, ``events_v1``).

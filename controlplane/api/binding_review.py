@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any, Final
 
 from controlplane.api.admission.reviews import Admission
@@ -21,7 +22,7 @@ _TYPE: Final = {"apiVersion": "v1", "kind": "Binding"}
 
 
 async def review_bindings(
-    admission: Admission, origin: Request, request: api_pb2.BindRequest
+    admission: Admission, origin: Request, bindings: Sequence[api_pb2.Binding], options: api_pb2.WriteOptions
 ) -> list[api_pb2.Binding | ApiError]:
     """Return each binding as the webhooks have changed it, or the error with which it was denied.
 
@@ -32,7 +33,7 @@ async def review_bindings(
 
     async def reviewed(binding: api_pb2.Binding) -> api_pb2.Binding | ApiError:
         review = await admission.review(
-            origin, "CREATE", kind, request.options, subresource=subresource, object_kind=BINDING.kind
+            origin, "CREATE", kind, options, subresource=subresource, object_kind=BINDING.kind
         )
         if review is None:
             return binding
@@ -43,9 +44,9 @@ async def review_bindings(
             return error
 
     if await admission.review(origin, "CREATE", kind, subresource=subresource, object_kind=BINDING.kind) is None:
-        return list(request.bindings)
-    check_bindings(request.bindings)
-    outcomes = await asyncio.gather(*map(reviewed, request.bindings))
+        return list(bindings)
+    check_bindings(bindings)
+    outcomes = await asyncio.gather(*map(reviewed, bindings))
     denials = [one for one in outcomes if isinstance(one, ApiError)]
     if denials and len(denials) == len(outcomes):
         raise denials[0]

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from controlplane.api.flow.queues import Ticket
 from controlplane.api.request_warnings import RequestWarnings
@@ -86,14 +86,12 @@ class Request:
         "_step",
         "_step_began_s",
         "address",
-        "before_deletion",
         "caller",
         "headers",
         "id",
         "identity",
         "is_reviewed",
         "operation",
-        "sent",
         "steps",
         "ticket",
         "warnings",
@@ -120,10 +118,6 @@ class Request:
         self.is_reviewed = True
         self.warnings = RequestWarnings(is_read=False)
         self.ticket: Ticket | None = None
-        #: The object that the HTTP API has decoded from the body. It replaces the ``Object`` of the call.
-        self.sent: Any = None
-        #: The metadata that the object of a deletion had before the request.
-        self.before_deletion: Any = None
         self.steps: dict[str, float] = {}
         self._clock = clock
         self._step = "authentication"

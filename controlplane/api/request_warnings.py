@@ -35,7 +35,6 @@ class RequestWarnings:
         repeated_in_yaml: the messages about duplicate keys in a YAML body.
         warnings: all other warnings.
         annotations: annotations for the request's audit event.
-        created: whether a patch created its object.
         is_read: whether the client gets the warnings. If not, none are recorded.
     """
 
@@ -44,7 +43,6 @@ class RequestWarnings:
     repeated: list[str] | None = None
     warnings: list[str] = field(default_factory=list)
     annotations: dict[str, str] = field(default_factory=dict)
-    created: bool = False
     is_read: bool = True
     repeated_in_yaml: list[str] = field(default_factory=list)
 

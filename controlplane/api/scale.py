@@ -15,6 +15,7 @@ from controlplane.api.columns import selector as label_selector
 from controlplane.api.columns import selector_text
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
+from controlplane.api.options import Patch, PatchType
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import APPLY, OwnerEntry, after_update, read_entries, write_entries
 from controlplane.api.ownership.fields import compare, path_of
@@ -30,7 +31,6 @@ from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.autoscaling_v1_pb2 import Scale
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["read_scale", "scale_of", "scaled"]
 
@@ -80,7 +80,7 @@ def read_scale(values: Any, warnings: RequestWarnings) -> Scale:
     return scale
 
 
-def scaled(kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings) -> Any:
+def scaled(kind: Kind, old: Any, patch: Patch, writer: FieldWriter, warnings: RequestWarnings) -> Any:
     """Apply a patch of any type to the Scale of ``old``. Returns the object with its new replicas and entries.
 
     Raises:
@@ -96,22 +96,22 @@ def scaled(kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, war
     if upgrade.has_unknown_owners(old, stored):
         entries = upgrade.with_first_owners(kind, old, stored, stored)
     owners = [one._replace(api_version=_SCALE.api_version, fields=_REPLICAS) for one in entries if path in one.fields]
-    write = _applied if request.type == PatchRequest.APPLY else _patched
-    scale, after = write(live, owners, request, writer, warnings)
+    write = _applied if patch.type is PatchType.APPLY else _patched
+    scale, after = write(live, owners, patch, writer, warnings)
     _check(kind, scale, old)
-    patch: Any = scale.spec.replicas
+    change: Any = scale.spec.replicas
     for name in reversed(kind.scale.replicas):
-        patch = {name: patch}
-    new = read_inner(kind, merge_patch(to_dict(old), patch), [])
-    if _spec(scale.spec.replicas) != live["spec"] or request.type == PatchRequest.APPLY:
+        change = {name: change}
+    new = read_inner(kind, merge_patch(to_dict(old), change), [])
+    if _spec(scale.spec.replicas) != live["spec"] or patch.type is PatchType.APPLY:
         write_entries(new.metadata, _carried_back(kind, entries, after))
     return new
 
 
 def _patched(
-    live: Values, owners: list[OwnerEntry], request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings
+    live: Values, owners: list[OwnerEntry], patch: Patch, writer: FieldWriter, warnings: RequestWarnings
 ) -> tuple[Scale, list[OwnerEntry]]:
-    values = patched_values(live, load_json(request.patch, warnings.repeated), request, None)
+    values = patched_values(live, load_json(patch.body, warnings.repeated), patch, None)
     scale = read_scale(values, warnings)
     # As for other objects, an update does not begin to record owners. And Go omits 0, so nobody owns that number.
     difference = compare({"spec": live["spec"]}, {"spec": _spec(scale.spec.replicas)}, None)
@@ -119,13 +119,13 @@ def _patched(
 
 
 def _applied(
-    live: Values, owners: list[OwnerEntry], request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings
+    live: Values, owners: list[OwnerEntry], patch: Patch, writer: FieldWriter, warnings: RequestWarnings
 ) -> tuple[Scale, list[OwnerEntry]]:
     schema = published(_SCALE.api_version, _SCALE.kind)
-    config = read_configuration(request, _SCALE.api_version, _SCALE.kind, schema, warnings)
+    config = read_configuration(patch, _SCALE.api_version, _SCALE.kind, schema, warnings)
     owners = owners or first_entries({"spec": {}}, {"spec": live["spec"]}, writer, _SCALE.api_version, schema)
     applier = writer.entry(_SCALE.api_version, APPLY)
-    values, after = server_side_apply(live, config, owners, applier, schema, force=request.force)
+    values, after = server_side_apply(live, config, owners, applier, schema, force=patch.force)
     return read_scale(values, warnings), after
 
 

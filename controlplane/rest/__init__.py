@@ -1,7 +1,7 @@
 """The HTTP API of Kubernetes, for kubectl and all other Kubernetes clients.
 
-This package only translates. It turns each request into a call of the gRPC service ``quarterdeck.v1.Resources``, which
-applies the same checks, and converts the answer to JSON. ``controlplane.api`` validates and changes objects.
+This package only translates. It turns each request into an operation of ``controlplane.api``, and converts the result
+to JSON. That package authorizes the request, and validates and changes objects.
 
 Start with ``server``, which has the routes, and ``objects``, which serves the requests for objects.
 

@@ -11,17 +11,14 @@ from google.protobuf.message import Message
 
 from controlplane.api.codec import load_json, message_class, read_inner
 from controlplane.api.registry import Kind, built_in, invalid
-from controlplane.api.request import Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
 from controlplane.base.loop.cooperative import call_cooperatively
-from controlplane.base.security.identity import IdentityKind
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.envelope import unpacked, unpacked_message
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import ApiError, DecodingError, bad_request
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import REQUEST, RequestTarget
 
 __all__ = ["JSON", "NAMED", "PROTOBUF", "YAML", "as_message", "check_namespace", "read", "sent", "value", "values"]
@@ -56,9 +53,8 @@ async def read(request: web.Request) -> bytes:
         raise ApiError(Code.RESOURCE_EXHAUSTED, str(error.text), reason="RequestEntityTooLarge") from error
 
 
-async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
-    """Read the object in the body into ``Request.sent``, and return the ``Object`` for the call, which may have only
-    the kind and the metadata. If the object has no namespace, it gets the one in the path.
+async def sent(request: web.Request, target: RequestTarget) -> Any:
+    """Read the object in the body. If the object has no namespace, it gets the one in the path.
 
     Raises:
         ApiError: the object cannot be read, or does not match the path.
@@ -69,7 +65,7 @@ async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
     body = await read(request)
     if not body:
         raise bad_request(f"the body is empty: send a {kind.kind}")
-    obj = None
+    obj: Any = None
     if content_type == PROTOBUF and kind.is_typed:
         obj = await call_cooperatively(len(body), unpacked_message, body, kind.api_version, kind.message)
     if obj is None:
@@ -77,7 +73,8 @@ async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
         obj = await call_cooperatively(len(body), _object_of, {} if said is None else said, request, kind)
     elif obj.metadata.name:
         request[NAMED] = obj.metadata.name
-    return _for_call(obj, request[REQUEST], target)
+    _check_against_path(obj.metadata, target)
+    return obj
 
 
 def _object_of(said: Any, request: web.Request, kind: Kind) -> Any:
@@ -106,20 +103,13 @@ def _object_of(said: Any, request: web.Request, kind: Kind) -> Any:
     return obj
 
 
-def _for_call(obj: Any, traced: Request, target: RequestTarget) -> api_pb2.Object:
-    kind, meta = target.kind, obj.metadata
-    if not kind.namespaced:
+def _check_against_path(meta: Any, target: RequestTarget) -> None:
+    if not target.kind.namespaced:
         meta.ClearField("namespace")
     else:
         check_namespace(meta, target)
     if target.name and meta.name != target.name:
         raise bad_request(f"the name of the object ({meta.name}) does not match the name on the URL ({target.name})")
-    traced.sent = obj
-    # Only the limits of agents depend on more than the metadata.
-    if kind.is_json and (traced.identity is None or traced.identity.kind is not IdentityKind.NODE):
-        head = api_pb2.Unstructured(api_version=kind.api_version, kind=kind.kind, metadata=meta)
-        return api_pb2.Object(unstructured=head)
-    return kind.wrap(obj)
 
 
 def check_namespace(meta: Any, target: RequestTarget) -> None:

@@ -1,4 +1,4 @@
-"""Convert the ``DeleteOptions`` in the body or query of a request to requests of the service, and shape the answer."""
+"""Read the ``DeleteOptions`` in the body or query of a deletion or eviction, and shape the answer."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from controlplane.api.options import Deletion
 from controlplane.api.registry import Kind, invalid
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import bad_request
@@ -18,10 +19,10 @@ from controlplane.rest import bodies, parameters, status
 from controlplane.rest.options import check_dry_run, refuse_options, write_options
 from controlplane.rest.parameters import REQUEST, RequestTarget
 
-__all__ = ["as_before_deletion", "deletion", "eviction", "gone", "sent_options"]
+__all__ = ["as_before_deletion", "deletion", "deletion_write_options", "eviction_options", "gone", "sent_options"]
 
 _POLICIES: Final = ("Foreground", "Background", "Orphan")
-#: Preconditions that no object meets. They stand for empty and malformed ones, which the service would not check.
+#: Preconditions that no object meets. They stand for empty and malformed ones, which the API server would not check.
 _NO_UID: Final = "(empty)"
 _NO_VERSION: Final = str(10**18)
 _JOB_WARNING: Final = (
@@ -90,7 +91,7 @@ def _policy(options: DeleteOptions) -> str:
     return options.propagationPolicy
 
 
-def _write_options(request: web.Request, options: DeleteOptions) -> api_pb2.WriteOptions:
+def deletion_write_options(request: web.Request, options: DeleteOptions) -> api_pb2.WriteOptions:
     """The write options of a deletion. It is a dry run if the body or the query requests one. Kubernetes ignores the
     query if there is a body, and would delete the object."""
     return api_pb2.WriteOptions(dry_run=bool(options.dryRun) or "dryRun" in request.query)
@@ -116,23 +117,21 @@ def as_before_deletion(kind: Kind, obj: Any, before: Any) -> None:
     obj.metadata.resourceVersion = version
 
 
-def deletion(request: web.Request, target: RequestTarget, options: DeleteOptions) -> api_pb2.DeleteRequest:
-    """The request to delete one object."""
-    return api_pb2.DeleteRequest(
-        resource=target.kind.request_name,
-        namespace=target.namespace,
-        name=target.name,
-        grace_period_seconds=options.gracePeriodSeconds if options.HasField("gracePeriodSeconds") else None,
+def deletion(target: RequestTarget, options: DeleteOptions) -> Deletion:
+    """The deletion or eviction of one object."""
+    return Deletion(
+        target.namespace,
+        target.name,
+        grace_s=options.gracePeriodSeconds if options.HasField("gracePeriodSeconds") else None,
         propagation_policy=_policy(options),
         default_propagation_policy="Orphan" if target.kind.orphans_by_default else "",
         uid=options.preconditions.uid,
         resource_version=options.preconditions.resourceVersion,
-        options=_write_options(request, options),
     )
 
 
-def eviction(request: web.Request, target: RequestTarget, sent: Any) -> api_pb2.EvictRequest:
-    """The request to evict a pod. ``sent`` is the body of a POST to ``pods/NAME/eviction``.
+def eviction_options(request: web.Request, target: RequestTarget, sent: Any) -> DeleteOptions:
+    """Read the options of an eviction. ``sent`` is the body of a POST to ``pods/NAME/eviction``.
 
     Raises:
         ApiError: the body cannot be read, or names another pod than the path.
@@ -149,12 +148,4 @@ def eviction(request: web.Request, target: RequestTarget, sent: Any) -> api_pb2.
         faults.invalid(path, True, "can not be set for pod eviction")
         raise invalid(Kind("policy/v1", "Eviction", "evictions"), target.name, faults)
     _check(options)
-    return api_pb2.EvictRequest(
-        namespace=target.namespace,
-        name=target.name,
-        grace_period_seconds=options.gracePeriodSeconds if options.HasField("gracePeriodSeconds") else None,
-        propagation_policy=_policy(options),
-        uid=options.preconditions.uid,
-        resource_version=options.preconditions.resourceVersion,
-        options=_write_options(request, options),
-    )
+    return options

@@ -1,7 +1,6 @@
 """Serve the requests of the HTTP API for objects, collections and subresources.
 
-The method and the target of a request determine the call of ``api.service`` that answers it. gRPC clients use the same
-calls.
+The method and the target of a request determine the operation of ``api.operations`` that answers it.
 """
 
 from __future__ import annotations
@@ -14,21 +13,25 @@ import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
 
+from controlplane.api.client_requests import AnswerStream, ClientRequests
 from controlplane.api.codec import as_answered, message_class, to_dict
 from controlplane.api.lifecycle import POD_PARTS, is_gone
 from controlplane.api.open_streams import LeavingError, StaleError
+from controlplane.api.operations import DeleteResult
+from controlplane.api.options import ListOptions, Patch, PatchType, WatchOptions
 from controlplane.api.registry import Kind, invalid
 from controlplane.api.request import ANY_VERSION, Request
 from controlplane.api.scale import scale_of
-from controlplane.api.service import ResourceService
 from controlplane.api.stored.listing import Page, token_at, token_at_newest, too_large_version
 from controlplane.api.stored.objects import Stored
 from controlplane.api.stored.selectors import required_value
 from controlplane.api.stored.watching import parse_resource_version
+from controlplane.api.writes import WriteResult
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import MIB
@@ -57,7 +60,14 @@ from controlplane.rest import (
     usage,
 )
 from controlplane.rest.audit import records_answer
-from controlplane.rest.deletion import as_before_deletion, deletion, eviction, gone, sent_options
+from controlplane.rest.deletion import (
+    as_before_deletion,
+    deletion,
+    deletion_write_options,
+    eviction_options,
+    gone,
+    sent_options,
+)
 from controlplane.rest.exec import ExecClients
 from controlplane.rest.flow import HttpFlow
 from controlplane.rest.forward import PortForwards
@@ -88,7 +98,7 @@ _STREAMED: Final = ("attach", "exec", "log", "portforward")
 class _HttpStream:
     """Sends the answers of a call to an HTTP client.
 
-    The service sends initial metadata when a watch is open or a command is running. At that point ``response`` is
+    The API server sends initial metadata when a watch is open or a command is running. At that point ``response`` is
     prepared, if it is given. Earlier failures become HTTP errors.
     """
 
@@ -105,7 +115,7 @@ class _HttpStream:
 
 
 def _api_error(error: Exception, request: Request) -> ApiError:
-    """Convert an error of the service."""
+    """Convert an error of the API server."""
     if isinstance(error, StatusError):
         return ApiError(error.code, error.message, unknown_outcome=error.unknown_outcome)
     if isinstance(error, StoppedError):
@@ -115,11 +125,13 @@ def _api_error(error: Exception, request: Request) -> ApiError:
 
 
 class ObjectApi:
-    """Translates HTTP requests to calls of the service, and their answers back."""
+    """Translates HTTP requests to operations of the API server, and their results back."""
 
-    def __init__(self, service: ResourceService, flow: HttpFlow, clock: Clock) -> None:
+    def __init__(self, requests: ClientRequests, flow: HttpFlow, clock: Clock) -> None:
         self._flow = flow
-        self._service = service
+        self._requests = requests
+        self._api = requests.api
+        self._operations = requests.api.operations
         self._clock = clock
         self._texts = ObjectTexts(clock)
         self._execs = ExecClients()
@@ -156,30 +168,54 @@ class ObjectApi:
 
     # -- one call ---------------------------------------------------------------------------------------------------
 
-    async def _call(self, name: str, message: Any, request: web.Request, stream: _HttpStream | None = None) -> Any:
-        """Call the service, if the identity in the client certificate may use it. Return the answer, or pass the
-        answers to ``stream``.
+    async def _call[T](self, method: str, traced: Request, call: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of ``call``, if the client's certificate permits this method of the resource API.
 
         Raises:
             ApiError: the call failed.
         """
-        traced = request[REQUEST]
         try:
             if traced.identity is not None:
-                authorize(traced.identity, _SERVICE + name)
-            if stream is None:
-                return await self._service.answer(name, message, traced)
-            return await self._service.stream(name, message, traced, stream)
+                authorize(traced.identity, _SERVICE + method)
+            return await call()
         except ApiError, ConnectionError:  # the latter means that the client has disconnected
             raise
         except Exception as error:
             raise _api_error(error, traced) from error
 
-    async def _stored(self, request: web.Request, target: RequestTarget) -> Stored:
+    def _authorized[T](
+        self, method: str, traced: Request, operation: Callable[[], Awaitable[T]], *, writes: bool = False
+    ) -> Awaitable[T]:
+        """Run an operation if the client may do what the URL names, even if the operation only helps to answer."""
+        answer = partial(self._requests.answer, traced, (traced.operation,), operation, writes=writes)
+        return self._call(method, traced, answer)
+
+    def _write[T](
+        self,
+        method: str,
+        request: web.Request,
+        target: RequestTarget,
+        operation: Callable[[Request, Kind, Any, api_pb2.WriteOptions], Awaitable[T]],
+        sent: Any,
+        wanted: api_pb2.WriteOptions,
+    ) -> Awaitable[T]:
+        """Run the operation that writes ``sent``: an object, a patch or a deletion."""
+        traced = request[REQUEST]
+
+        def run() -> Awaitable[T]:
+            # The definition of a custom kind may have changed while the body arrived.
+            kind = self._api.served_kinds.of_resource(target.kind.request_name)
+            return operation(traced, kind, sent, wanted)
+
+        return self._authorized(method, traced, run, writes=True)
+
+    def _stored(self, request: web.Request, target: RequestTarget) -> Awaitable[Stored]:
         """Read the object that the path refers to."""
-        asked = api_pb2.GetRequest(resource=target.kind.request_name, namespace=target.namespace, name=target.name)
-        found: Stored = await self._call("Get", asked, request)
-        return found
+        get = partial(self._operations.get, target.kind, target.namespace, target.name)
+        return self._authorized("Get", request[REQUEST], get)
+
+    def _listed(self, request: web.Request, kind: Kind, selected: ListOptions) -> Awaitable[Page]:
+        return self._authorized("List", request[REQUEST], partial(self._operations.page, kind, selected))
 
     # -- reads ------------------------------------------------------------------------------------------------------
 
@@ -197,8 +233,7 @@ class ObjectApi:
 
     async def _revision_from(self, wanted: int, request: web.Request, target: RequestTarget) -> int:
         """Return the newest revision. Raises ApiError if it is older than ``wanted``."""
-        asked = api_pb2.ListRequest(resource=target.kind.request_name, namespace=target.namespace, limit=1)
-        page: Page = await self._call("List", asked, request)
+        page = await self._listed(request, target.kind, ListOptions(target.namespace, limit=1))
         if wanted > page.revision:
             raise too_large_version(wanted, page.revision)
         return page.revision
@@ -221,16 +256,15 @@ class ObjectApi:
 
     async def _page(self, request: web.Request, target: RequestTarget) -> Page:
         """List the objects that the path and the query select."""
-        wanted = options.list_options(request)
-        asked = api_pb2.ListRequest(
-            resource=target.kind.request_name,
+        wanted = options.list_query(request)
+        selected = ListOptions(
             namespace=target.namespace,
             label_selector=request.query.get("labelSelector", ""),
             field_selector=request.query.get("fieldSelector", ""),
             limit=wanted.limit,
             continue_token=token_at(wanted.revision) if wanted.is_exact else wanted.continue_token,
         )
-        page: Page = await self._call("List", asked, request)
+        page = await self._listed(request, target.kind, selected)
         if wanted.revision > page.revision:
             raise too_large_version(wanted.revision, page.revision)
         return page
@@ -253,7 +287,7 @@ class ObjectApi:
         return warned(request, response)
 
     async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wanted, fields = options.list_options(request, is_watch=True), request.query.get("fieldSelector", "")
+        wanted, fields = options.list_query(request, is_watch=True), request.query.get("fieldSelector", "")
         if target.name and not fields:
             fields = "metadata.name=" + re.sub(r"[\\,=]", r"\\\g<0>", target.name)
         elif target.name and required_value(fields, "metadata.name") != target.name:
@@ -262,8 +296,7 @@ class ObjectApi:
         if wanted.initial_events == bool(since):
             # The existing objects must not be older than this revision, or the watch begins after the newest change.
             since = await self._revision_from(since, request, target)
-        asked = api_pb2.WatchRequest(
-            resource=target.kind.request_name,
+        selected = WatchOptions(
             namespace=target.namespace,
             label_selector=request.query.get("labelSelector", ""),
             field_selector=fields,
@@ -275,28 +308,32 @@ class ObjectApi:
             target.kind,
             request[FORM],
             framed=not is_websocket(request),
-            bookmarks=asked.bookmarks,
+            bookmarks=selected.bookmarks,
             is_list=wanted.initial_events,
         )
         response = web.StreamResponse(headers={"Content-Type": writer.content_type})
         if is_websocket(request):
             offered = parameters.websocket_protocols(request)
             response = MessageStream(request, offered, is_text=not request[FORM].is_protobuf)
-        return await self._stream(request, response, "Watch", asked, writer.events, writer.error, wanted.timeout_s)
+        traced = request[REQUEST]
+        watch = partial(self._requests.watch, traced, (traced.operation,), target.kind, selected)
+        return await self._stream(request, response, "Watch", watch, writer.events, writer.error, wanted.timeout_s)
 
     async def _stream(
         self,
         request: web.Request,
         response: web.StreamResponse,
         method: str,
-        asked: Any,
+        run: Callable[[AnswerStream], Awaitable[None]],
         write: Callable[[Any], Awaitable[Sequence[bytes]]],
         failed: Callable[[dict[str, Any]], bytes] | None = None,
         timeout_s: int = 0,
     ) -> web.StreamResponse:
-        """Stream the answers of the service to ``asked``. The response headers are sent when the service starts to
-        answer. ``write`` serializes each message. ``failed`` serializes an error that occurs after the headers were
-        sent; without it, such an error aborts the response. The stream ends after ``timeout_s``, unless that is 0."""
+        """Stream the messages that ``run`` sends. The response headers are sent when it starts to answer.
+
+        ``write`` serializes each message. ``failed`` serializes an error that occurs after the headers were sent;
+        without it, such an error aborts the response. The stream ends after ``timeout_s``, unless that is 0.
+        """
 
         async def send(message: Any) -> None:
             for data in await write(message):
@@ -312,7 +349,7 @@ class ObjectApi:
                     response.on_close = lambda: _expire(limit)
                 with self._flow.stream(request, response):
                     # With a task of its own, a message need not resume all coroutines of the HTTP server.
-                    call = self._call(method, asked, request, _HttpStream(request, response, send))
+                    call = self._call(method, request[REQUEST], partial(run, _HttpStream(request, response, send)))
                     await asyncio.create_task(call, name=f"stream-{method}")
         except TimeoutError:
             pass  # the time limit that the client requested has expired
@@ -341,18 +378,20 @@ class ObjectApi:
 
     async def _logs(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = logs_request(request, target.namespace, target.name, self._clock.wall_ms())
+        logs = partial(self._requests.logs, request[REQUEST], asked)
         if not is_websocket(request):
             response = web.StreamResponse(headers={"Content-Type": "text/plain"})
-            return await self._stream(request, response, "Logs", asked, _log_bytes)
+            return await self._stream(request, response, "Logs", logs, _log_bytes)
         offered = [name for name in parameters.websocket_protocols(request) if name in _LOG_PROTOCOLS]
         is_text = offered[:1] == [_BASE64]
         messages = MessageStream(request, _LOG_PROTOCOLS, is_text=is_text)
-        return await self._stream(request, messages, "Logs", asked, _log_text if is_text else _log_bytes)
+        return await self._stream(request, messages, "Logs", logs, _log_text if is_text else _log_bytes)
 
     async def _exec(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         async def call(inputs: Any, response: web.StreamResponse, write: Any) -> dict[str, Any]:
+            run = partial(self._requests.exec, request[REQUEST], inputs, _HttpStream(request, response, write))
             try:
-                await self._call("Exec", inputs, request, _HttpStream(request, response, write))
+                await self._call("Exec", request[REQUEST], run)
             except ApiError as error:
                 return status.failure(error)
             return {}
@@ -361,18 +400,20 @@ class ObjectApi:
         return await self._execs.serve(request, target.namespace, target.name, call, attach=attach)
 
     async def restores(self, request: web.Request) -> web.Response:
-        """Answer a request for the count of restores."""
-        found = await self._call("Restores", api_pb2.RestoresRequest(), request)
+        """Answer a request for the count of restores, which every authenticated caller may read."""
+        traced = request[REQUEST]
+        read = partial(self._api.restores, api_pb2.RestoresRequest())
+        found = await self._call("Restores", traced, partial(self._requests.answer, traced, (), read, writes=False))
         return json_response({"count": found.count, "revision": found.revision})
 
     async def usage(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Answer a request for the metrics of pods or nodes."""
 
-        async def call(method: str, message: Any) -> Any:
-            return await self._call(method, message, request)
+        def ask_agents(asked: api_pb2.UsageRequest) -> Awaitable[api_pb2.UsageResponse]:
+            return self._authorized("Usage", request[REQUEST], partial(self._api.running.usage, asked))
 
         request[REQUEST].operation = request_attributes(request, target)
-        return json_response(await usage.measured(call, target, request.query))
+        return json_response(await usage.measured(partial(self._listed, request), ask_agents, target, request.query))
 
     async def _forward(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         # If the pod does not exist, respond with an HTTP error. Later failures are reported on the streams of the
@@ -381,8 +422,9 @@ class ObjectApi:
 
         async def connect(inputs: Any, write: Callable[[Any], Awaitable[None]]) -> str:
             request[REQUEST].restart_deadline()
+            run = partial(self._requests.forward, request[REQUEST], inputs, _HttpStream(request, None, write))
             try:
-                await self._call("Forward", inputs, request, _HttpStream(request, None, write))
+                await self._call("Forward", request[REQUEST], run)
             except ApiError as error:
                 return error.message
             return ""
@@ -392,50 +434,51 @@ class ObjectApi:
     # -- writes -----------------------------------------------------------------------------------------------------
 
     async def _create(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        asked = api_pb2.CreateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
-        meta = request[REQUEST].sent.metadata
+        wanted = options.write_options(request)
+        obj = await bodies.sent(request, target)
+        meta = obj.metadata
         # Kubernetes checks the version only when it stores the object, and only if it is a number other than 0.
-        if meta.resourceVersion and (asked.options.dry_run or not re.fullmatch("0*[1-9][0-9]*", meta.resourceVersion)):
+        if meta.resourceVersion and (wanted.dry_run or not re.fullmatch("0*[1-9][0-9]*", meta.resourceVersion)):
             meta.ClearField("resourceVersion")
-        return await self._one(request, await self._call("Create", asked, request), status=201)
+        stored = await self._write("Create", request, target, self._operations.create, obj, wanted)
+        return await self._one(request, stored, status=201)
 
     async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        asked = api_pb2.UpdateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
-        meta = request[REQUEST].sent.metadata
-        if target.subresource and not meta.resourceVersion:
-            meta.resourceVersion = ANY_VERSION
-        stored = await self._call("UpdateStatus" if target.subresource else "Update", asked, request)
-        return await self._one(request, stored, status=201 if request[REQUEST].warnings.created else 200)
+        wanted = options.write_options(request)
+        obj = await bodies.sent(request, target)
+        written = await self._write("Update", request, target, self._operations.update, obj, wanted)
+        return await self._one(request, written.stored, status=201 if written.created else 200)
+
+    async def _update_status(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        wanted = options.write_options(request)
+        obj = await bodies.sent(request, target)
+        if not obj.metadata.resourceVersion:
+            obj.metadata.resourceVersion = ANY_VERSION
+        written = await self._write("UpdateStatus", request, target, self._operations.update_status, obj, wanted)
+        return await self._one(request, written.stored)
 
     async def _patch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         type_ = parameters.patch_type(request)
-        stored = await self._patched(request, target, type_, await bodies.read(request))
-        return await self._one(request, stored, status=201 if request[REQUEST].warnings.created else 200)
+        written = await self._patched(request, target, type_, await bodies.read(request))
+        return await self._one(request, written.stored, status=201 if written.created else 200)
 
     async def _update_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        """Update a subresource that the service offers only for patches, by a patch that replaces the whole object."""
-        await bodies.sent(request, target)
-        obj = request[REQUEST].sent
+        """Update a subresource that can only be patched, by a patch that replaces the whole object."""
+        obj = await bodies.sent(request, target)
         if obj.metadata.resourceVersion == ANY_VERSION:
             obj.metadata.ClearField("resourceVersion")
-        patch = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()
-        return await self._one(request, await self._patched(request, target, api_pb2.PatchRequest.JSON, patch))
+        body = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()
+        written = await self._patched(request, target, PatchType.JSON, body)
+        return await self._one(request, written.stored)
 
-    async def _patched(self, request: web.Request, target: RequestTarget, type_: Any, patch: bytes) -> Any:
-        asked = api_pb2.PatchRequest(
-            resource=target.kind.request_name,
-            namespace=target.namespace,
-            name=target.name,
-            type=type_,
-            patch=patch,
-            subresource=target.subresource,
-            options=options.write_options(request),
-            force=request.method == "PATCH" and parameters.flag(request, "force"),
-        )
+    async def _patched(self, request: web.Request, target: RequestTarget, type_: PatchType, body: bytes) -> WriteResult:
+        wanted = options.write_options(request)
+        force = request.method == "PATCH" and parameters.flag(request, "force")
+        patch = Patch(target.namespace, target.name, type_, body, target.subresource, force)
         try:
-            return await self._call("Patch", asked, request)
+            return await self._write("Patch", request, target, self._operations.patch, patch, wanted)
         except DecodingError as error:
-            is_patch = request.method == "PATCH" and type_ != api_pb2.PatchRequest.APPLY
+            is_patch = request.method == "PATCH" and type_ is not PatchType.APPLY
             raise (status.invalid_patch(error) if is_patch else bad_request(error.message)) from error
         except UidConflictError as error:
             if request.method != "PATCH":
@@ -446,21 +489,24 @@ class ObjectApi:
 
     async def _delete(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         kind, wanted = target.kind, await sent_options(request, target.kind)
-        stored = await self._deleted(request, target, wanted)
+        deleted = await self._deleted(request, target, wanted)
+        stored = deleted.stored
         obj = stored.message()
         if not is_gone(kind, obj):  # it stays until its finalizers are removed or its agent has stopped it
             is_accepted = wanted.HasField("orphanDependents") and not wanted.orphanDependents
             return await self._one(request, stored, status=202 if is_accepted else 200)
         if not kind.returns_deleted:
             return warned(request, json_response(gone(kind, obj)))
-        if (before := request[REQUEST].before_deletion) is not None:
-            as_before_deletion(kind, obj, before)
+        if deleted.metadata_before is not None:
+            as_before_deletion(kind, obj, deleted.metadata_before)
             stored = Stored.of(kind, obj)
         return await self._one(request, stored)
 
-    async def _deleted(self, request: web.Request, target: RequestTarget, wanted: DeleteOptions) -> Any:
+    async def _deleted(self, request: web.Request, target: RequestTarget, sent: DeleteOptions) -> DeleteResult:
+        asked = deletion(target, sent)
+        wanted = deletion_write_options(request, sent)
         try:
-            return await self._call("Delete", deletion(request, target, wanted), request)
+            return await self._write("Delete", request, target, self._operations.delete, asked, wanted)
         except ConflictError as error:
             if target.kind.qualified != "namespaces":  # a failed precondition names the kind, not the resource
                 error.subject = ErrorSubject(target.kind.kind, target.name, target.kind.group)
@@ -478,21 +524,22 @@ class ObjectApi:
         return await self._many(request, page)
 
     async def _evict(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        asked = eviction(request, target, await bodies.value(request))
+        traced = request[REQUEST]
+        sent = eviction_options(request, target, await bodies.value(request))
+        evict = partial(self._operations.evict, traced, deletion(target, sent), deletion_write_options(request, sent))
         try:
-            await self._call("Evict", asked, request)
+            await self._authorized("Evict", traced, evict, writes=True)
         except ConflictError as error:
             error.subject = error.subject or ErrorSubject(target.kind.kind, target.name)
             raise
         return warned(request, json_response(status.success(code=201), status=201))
 
     async def _bind(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        asked = api_pb2.BindRequest(
-            bindings=[special_writes.binding(request, target, await bodies.value(request))],
-            options=options.write_options(request),
-        )
-        answer: api_pb2.BindResponse = await self._call("Bind", asked, request)
-        special_writes.check_bound(asked.bindings[0].name, answer.results[0])
+        traced = request[REQUEST]
+        binding = special_writes.binding(request, target, await bodies.value(request))
+        bind = partial(self._operations.bind, traced, [binding], options.write_options(request))
+        (result,) = await self._authorized("Bind", traced, bind, writes=True)
+        special_writes.check_bound(binding.name, result)
         return warned(request, json_response(status.success(code=201), status=201))
 
     # -- scale ------------------------------------------------------------------------------------------------------
@@ -502,8 +549,8 @@ class ObjectApi:
         return json_response(scale_of(target.kind, as_answered(stored.message())))
 
     async def _set_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        stored = await self._patched(request, target, *await scale.patch_of(request))
-        return warned(request, json_response(scale_of(target.kind, as_answered(stored.message()))))
+        written = await self._patched(request, target, *await scale.patch_of(request))
+        return warned(request, json_response(scale_of(target.kind, as_answered(written.stored.message()))))
 
 
 _Serve = Callable[[ObjectApi, web.Request, RequestTarget], Awaitable[web.StreamResponse]]
@@ -517,7 +564,7 @@ _OF_MANY: Final[dict[str, _Serve]] = {
 _OF_BINDINGS: Final[dict[str, _Serve]] = {"POST": ObjectApi._bind}
 _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
     ("GET", "status"): ObjectApi._get,
-    ("PUT", "status"): ObjectApi._update,
+    ("PUT", "status"): ObjectApi._update_status,
     ("PATCH", "status"): ObjectApi._patch,
     **{("GET", part): ObjectApi._get for part in POD_PARTS},
     **{("PUT", part): ObjectApi._update_part for part in POD_PARTS},

@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, Final
 
 from controlplane.api.kinds import ServedKinds
+from controlplane.api.options import PatchType
 from controlplane.api.registry import Kind
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.formats.encoding import varint
@@ -21,10 +22,8 @@ from controlplane.base.limits import MIB
 from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.schema import REFERENCE, custom, definition, kubernetes_version, published_kinds
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from controlplane.rest import openapi_v2
 from controlplane.rest.discovery import group_versions, rows
-from controlplane.rest.parameters import PATCH_TYPES
 
 __all__ = ["V2_CONTENT_TYPE", "digest", "document", "document_text", "index", "schemas", "v2_document"]
 
@@ -58,7 +57,7 @@ def _patch(kind: Kind, typed: dict[str, Any]) -> dict[str, Any]:
 
 
 def _v3_patch(kind: Kind) -> dict[str, Any]:
-    accepted = (media for media, one in PATCH_TYPES.items() if kind.has_go_type or one != PatchRequest.STRATEGIC)
+    accepted = (one.value for one in PatchType if kind.has_go_type or one is not PatchType.STRATEGIC)
     body = {"required": True, "content": {media: {"schema": {}} for media in accepted}}
     return {**_patch(kind, {"schema": {"type": "string"}}), "requestBody": body}
 

@@ -10,15 +10,16 @@ from typing import Final
 
 from aiohttp import web
 
+from controlplane.api.options import PatchType
 from controlplane.api.registry import Kind, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.stored.watching import parse_resource_version
 from controlplane.kube.errors import ErrorSubject, bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.parameters import APPLY_PATCH, flag, integer
+from controlplane.rest.parameters import flag, integer
 
-__all__ = ["ListOptions", "check_dry_run", "list_options", "refuse_options", "request_warnings", "write_options"]
+__all__ = ["ListQuery", "check_dry_run", "list_query", "refuse_options", "request_warnings", "write_options"]
 
 _MATCH: Final = "resourceVersionMatch"
 _EXACT: Final = "Exact"
@@ -37,8 +38,8 @@ def refuse_options(name: str, faults: FieldErrors) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class ListOptions:
-    """The options of a list or a watch.
+class ListQuery:
+    """The query parameters of a list or a watch, besides its selectors.
 
     Attributes:
         revision: the resource version, or 0 if any version will do.
@@ -55,7 +56,7 @@ class ListOptions:
     initial_events: bool
 
 
-def list_options(request: web.Request, *, is_watch: bool = False) -> ListOptions:
+def list_query(request: web.Request, *, is_watch: bool = False) -> ListQuery:
     """Read the options of a list, of a watch, or of the deletion of a collection.
 
     Raises:
@@ -88,7 +89,7 @@ def list_options(request: web.Request, *, is_watch: bool = False) -> ListOptions
     # Without resourceVersionMatch, a page shows exactly the revision, and a complete list may show a newer one.
     is_exact = bool(revision) and (match == _EXACT or (not match and limit > 0))
     initial_events = flag(request, "sendInitialEvents") if asks_for_events else not revision
-    return ListOptions(revision, is_exact, limit, token, timeout_s, initial_events)
+    return ListQuery(revision, is_exact, limit, token, timeout_s, initial_events)
 
 
 def request_warnings(request: web.Request) -> RequestWarnings:
@@ -100,11 +101,11 @@ def request_warnings(request: web.Request) -> RequestWarnings:
 def write_options(request: web.Request) -> api_pb2.WriteOptions:
     """Read the options of a create, update or patch. Raises InvalidError."""
     query = request.query
-    if _WRITE_PARAMETERS.isdisjoint(query) and (request.method != "PATCH" or request.content_type != APPLY_PATCH):
+    if _WRITE_PARAMETERS.isdisjoint(query) and (request.method != "PATCH" or request.content_type != PatchType.APPLY):
         return api_pb2.WriteOptions()
     faults = FieldErrors()
     manager, dry_run = query.get("fieldManager", ""), query.getall("dryRun", [])
-    if request.method == "PATCH" and request.content_type == APPLY_PATCH:
+    if request.method == "PATCH" and request.content_type == PatchType.APPLY:
         if not manager:
             faults.required("fieldManager", "is required for apply patch")
     elif request.method == "PATCH" and "force" in query:

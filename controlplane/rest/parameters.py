@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
 from controlplane.api.access.gate import attributes_of
+from controlplane.api.options import PatchType
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.stored.selectors import required_value
@@ -17,11 +18,8 @@ from controlplane.base.errors import Code
 from controlplane.base.processes.options import parse_timeout_s
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 from controlplane.kube.users import Attributes
-from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
-    "APPLY_PATCH",
-    "PATCH_TYPES",
     "REQUEST",
     "RequestTarget",
     "caller_headers",
@@ -41,13 +39,6 @@ __all__ = [
 
 #: The :class:`Request` for an HTTP request.
 REQUEST: Final = web.RequestKey("request", Request)
-APPLY_PATCH: Final = "application/apply-patch+yaml"
-PATCH_TYPES: Final = {
-    "application/strategic-merge-patch+json": api_pb2.PatchRequest.STRATEGIC,
-    "application/merge-patch+json": api_pb2.PatchRequest.MERGE,
-    "application/json-patch+json": api_pb2.PatchRequest.JSON,
-    APPLY_PATCH: api_pb2.PatchRequest.APPLY,
-}
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
 #: Maximum length of a request id that a client chooses.
 _ID_MAX: Final = 64
@@ -200,13 +191,13 @@ def given_id(request: web.Request) -> str:
     return given if len(given) <= _ID_MAX and given.isascii() and given.isprintable() and " " not in given else ""
 
 
-def patch_type(request: web.Request) -> Any:
+def patch_type(request: web.Request) -> PatchType:
     """The type of the patch in the body. Raises ApiError if the type is unknown."""
-    found = PATCH_TYPES.get(request.content_type)
-    if found is None:
-        text = f"the body of the request was in an unknown format; accepted: {', '.join(PATCH_TYPES)}"
-        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType", subject=ErrorSubject())
-    return found
+    try:
+        return PatchType(request.content_type)
+    except ValueError:
+        text = f"the body of the request was in an unknown format; accepted: {', '.join(PatchType)}"
+        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType", subject=ErrorSubject()) from None
 
 
 def websocket_protocols(request: web.BaseRequest) -> list[str]:

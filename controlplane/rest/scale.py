@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from aiohttp import web
 
+from controlplane.api.options import PatchType
 from controlplane.api.scale import read_scale
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.errors import bad_request
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from controlplane.rest import bodies, parameters
 
 __all__ = ["patch_of"]
 
 
-async def patch_of(request: web.Request) -> tuple[Any, bytes]:
+async def patch_of(request: web.Request) -> tuple[PatchType, bytes]:
     """The type and the text of the patch in a PATCH, or of the patch that has the effect of a PUT. Raises ApiError."""
     if request.method == "PATCH":
         return parameters.patch_type(request), await bodies.read(request)
@@ -24,4 +23,4 @@ async def patch_of(request: web.Request) -> tuple[Any, bytes]:
     if scale.metadata.name != (name := request[parameters.REQUEST].operation.name):
         raise bad_request(f"the name of the object ({scale.metadata.name}) does not match the name on the URL ({name})")
     meta = to_json(scale.metadata)
-    return PatchRequest.MERGE, json.dumps({"metadata": meta, "spec": {"replicas": scale.spec.replicas}}).encode()
+    return PatchType.MERGE, json.dumps({"metadata": meta, "spec": {"replicas": scale.spec.replicas}}).encode()

@@ -17,10 +17,11 @@ from contextlib import suppress
 from aiohttp import web
 
 from controlplane.api.access.gate import Access, forbidden
+from controlplane.api.client_requests import ClientRequests
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import BUILT_IN
 from controlplane.api.request import Request, new_request_id
-from controlplane.api.service import SERVICE_NAMES, ResourceService
+from controlplane.api.service import SERVICE_NAMES
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB
@@ -78,7 +79,7 @@ class KubernetesApi:
 
     def __init__(
         self,
-        service: ResourceService,
+        requests: ClientRequests,
         kinds: ServedKinds,
         authenticate: Authenticate,
         clock: Clock,
@@ -108,9 +109,9 @@ class KubernetesApi:
         self._authenticate = authenticate
         self._clock = clock
         self._rand = rand or SystemRand()
-        self._flow = HttpFlow(service.flow, access, clock)
-        self._streams = service.streams
-        self._objects = ObjectApi(service, self._flow, clock)
+        self._flow = HttpFlow(requests.api.flow, access, clock)
+        self._streams = requests.streams
+        self._objects = ObjectApi(requests, self._flow, clock)
         #: The arrival time of each open request.
         self._open: dict[int, float] = {}
 

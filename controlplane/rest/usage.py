@@ -6,7 +6,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
-from controlplane.api.registry import Kind, KindTable
+from controlplane.api.options import ListOptions
+from controlplane.api.registry import Kind, KindTable, kind_of_resource
 from controlplane.api.stored.listing import Page
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.jsonpb import time_text
@@ -23,11 +24,14 @@ KINDS: Final = KindTable(
     for kind, resource, namespaced in (("NodeMetrics", "nodes", False), ("PodMetrics", "pods", True))
 )
 
-#: Calls a method of the service by name, with the identity of the client.
-Call = Callable[[str, Any], Awaitable[Any]]
+#: These two read with the permissions of the client.
+ListObjects = Callable[[Kind, ListOptions], Awaitable[Page]]
+AskAgents = Callable[[api_pb2.UsageRequest], Awaitable[api_pb2.UsageResponse]]
 
 
-async def measured(call: Call, target: RequestTarget, query: Mapping[str, str]) -> dict[str, Any]:
+async def measured(
+    list_objects: ListObjects, ask_agents: AskAgents, target: RequestTarget, query: Mapping[str, str]
+) -> dict[str, Any]:
     """The usage of one node or pod, or a list. Objects without measurements are omitted, because they do not run or
     their node does not answer.
 
@@ -36,18 +40,12 @@ async def measured(call: Call, target: RequestTarget, query: Mapping[str, str]) 
     """
     resource, name = target.kind.resource, target.name
     fields = [text for text in (query.get("fieldSelector"), f"metadata.name={name}" if name else "") if text]
-    listed = api_pb2.ListRequest(
-        resource=resource,
-        namespace=target.namespace,
-        label_selector=query.get("labelSelector", ""),
-        field_selector=",".join(fields),
-    )
-    page: Page = await call("List", listed)
-    objects = page.objects()
+    options = ListOptions(target.namespace, query.get("labelSelector", ""), ",".join(fields))
+    objects = (await list_objects(kind_of_resource(resource), options)).objects()
     asked = api_pb2.UsageRequest()
     if name and objects:  # ask only the node of this object
         asked.node = objects[0].spec.nodeName if resource == "pods" else name
-    nodes = (await call("Usage", asked)).nodes if objects else ()
+    nodes = (await ask_agents(asked)).nodes if objects else ()
     items = list(_of_nodes(objects, nodes) if resource == "nodes" else _of_pods(objects, nodes))
     if not name:
         return {"kind": f"{target.kind.kind}List", "apiVersion": API_VERSION, "metadata": {}, "items": items}

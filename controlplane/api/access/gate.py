@@ -1,4 +1,4 @@
-"""Authentication and authorization for the resource API. ``service`` sends the requests of every frontend through here.
+"""Authentication and authorization for the resource API. ``client_requests`` sends every request through here.
 
 A service account token or bootstrap token identifies the caller; without a token, the client certificate does. Callers
 with the permission to impersonate can act as another user through the ``Impersonate-*`` headers.

@@ -12,13 +12,13 @@ import re
 from datetime import datetime
 from typing import Any, Final
 
+from controlplane.api.options import Patch, PatchType
 from controlplane.api.ownership.entries import UPDATE
 from controlplane.api.ownership.recording import FieldWriter
 from controlplane.base.clock import Clock
 from controlplane.kube.encoding.originals import has_original
 from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 from controlplane.pb.k8s.meta_v1_pb2 import MicroTime
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["RenewalRounds", "renewed_by_patch", "renewed_by_update"]
 
@@ -33,11 +33,11 @@ _ROUND_MIN: Final = 3
 _ROUND_MAX: Final = 500
 
 
-def renewed_by_patch(old: Any, request: PatchRequest, writer: FieldWriter) -> Lease | None:
+def renewed_by_patch(old: Any, patch: Patch, writer: FieldWriter) -> Lease | None:
     """Return the next state of ``old``, or None if the patch is no renewal."""
-    if not isinstance(old, Lease) or request.type not in (PatchRequest.MERGE, PatchRequest.STRATEGIC):
+    if not isinstance(old, Lease) or patch.type not in (PatchType.MERGE, PatchType.STRATEGIC):
         return None
-    if (match := _PATCH.fullmatch(request.patch)) is None:
+    if (match := _PATCH.fullmatch(patch.body)) is None:
         return None
     try:
         seconds = int(datetime.fromisoformat(f"{match[1].decode()}Z").timestamp())

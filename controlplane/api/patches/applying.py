@@ -9,6 +9,7 @@ from typing import Any, Final
 from controlplane.api.codec import load_json, read_inner
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
+from controlplane.api.options import Patch
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import (
     APPLY,
@@ -32,7 +33,6 @@ from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.unstructured import go_json
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["first_entries", "read_configuration", "server_side_applied"]
 
@@ -44,9 +44,7 @@ _SHOWN_ERROR_CHARS_MAX: Final = 1_000
 Values = dict[str, Any]
 
 
-def server_side_applied(
-    kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings
-) -> Any:
+def server_side_applied(kind: Kind, old: Any, patch: Patch, writer: FieldWriter, warnings: RequestWarnings) -> Any:
     """Apply a configuration to ``old``, which is None if the object does not exist. The result has its entries in
     ``managedFields``, but no defaults yet.
 
@@ -56,7 +54,7 @@ def server_side_applied(
         ApiError: the configuration cannot be read, or describes another object.
     """
     schema, reset = schema_of(kind), reset_fields(kind, writer.subresource)
-    sent = read_configuration(request, kind.api_version, kind.kind, schema, warnings)
+    sent = read_configuration(patch, kind.api_version, kind.kind, schema, warnings)
     warnings.check(kind)
     live, entries = empty_values(kind), []
     if old is not None:
@@ -67,7 +65,7 @@ def server_side_applied(
         )
     # As the applier owns the name, the metadata is never removed as a whole.
     meta = {name: value for name, value in (sent.get("metadata") or {}).items() if name != "managedFields"}
-    config = {**sent, "metadata": meta if old is None else {"name": request.name, **meta}}
+    config = {**sent, "metadata": meta if old is None else {"name": patch.name, **meta}}
     values, entries = server_side_apply(
         live,
         config,
@@ -75,15 +73,15 @@ def server_side_applied(
         writer.entry(kind.api_version, APPLY),
         schema,
         reset=reset,
-        force=request.force,
+        force=patch.force,
         forced_fields=_client_side_fields(kind, live) if writer.manager == _KUBECTL else frozenset(),
     )
     new = read_inner(kind, values, [], like_go=True)
     if old is None:
-        _check_new(kind, new, request)
+        _check_new(kind, new, patch)
     else:
         check_identity(kind, new, old)
-    _check_nulls(kind, live, config, request.name, writer.subresource)
+    _check_nulls(kind, live, config, patch.name, writer.subresource)
     if writer.manager == _KUBECTL and new.metadata.annotations.get(LAST_APPLIED):
         _remember(new.metadata.annotations, sent)
     write_entries(new.metadata, entries)
@@ -91,17 +89,17 @@ def server_side_applied(
 
 
 def read_configuration(
-    request: PatchRequest, api_version: str, kind: str, schema: Schema | None, warnings: RequestWarnings
+    patch: Patch, api_version: str, kind: str, schema: Schema | None, warnings: RequestWarnings
 ) -> Values:
-    """Read the configuration in a request. Unknown fields are refused, whatever ``fieldValidation`` says.
+    """Read the configuration in a patch. Unknown fields are refused, whatever ``fieldValidation`` says.
 
     Raises:
         ApiError: the configuration is not an object of this kind (BadRequest).
     """
-    if request.patch.lstrip().startswith(b'{"'):
-        documents = [load_json(request.patch, warnings.repeated)]
+    if patch.body.lstrip().startswith(b'{"'):
+        documents = [load_json(patch.body, warnings.repeated)]
     else:
-        documents = load_yaml_documents(request.patch, repeated=warnings.repeated_in_yaml)
+        documents = load_yaml_documents(patch.body, repeated=warnings.repeated_in_yaml)
     if len(documents) != 1 or not isinstance(config := documents[0], dict):
         raise bad_request("error decoding YAML: a configuration to apply must be one object, in YAML or JSON")
     given = f"{config.get('apiVersion') or ''}, Kind={config.get('kind') or ''}"
@@ -111,7 +109,7 @@ def read_configuration(
         raise bad_request("metadata.managedFields must be nil")
     if errors := [error[:_SHOWN_ERROR_CHARS_MAX] for error in islice(schema_errors(config, schema), _SHOWN_ERRORS_MAX)]:
         text = errors[0] if len(errors) == 1 else "\n  ".join(("errors:", *errors))
-        raise bad_request(f"failed to create typed patch object ({request.namespace}/{request.name}; {given}): {text}")
+        raise bad_request(f"failed to create typed patch object ({patch.namespace}/{patch.name}; {given}): {text}")
     return config
 
 
@@ -148,13 +146,13 @@ def _check_nulls(kind: Kind, live: Values, config: Values, name: str, subresourc
         raise invalid(kind, name, faults)
 
 
-def _check_new(kind: Kind, new: Any, request: PatchRequest) -> None:
+def _check_new(kind: Kind, new: Any, patch: Patch) -> None:
     meta = new.metadata
     if meta.uid:
         why = f"uid mismatch: the provided object specified uid {meta.uid}, and no existing object was found"
-        raise conflict(kind, request.name, why)
+        raise conflict(kind, patch.name, why)
     meta.ClearField("resourceVersion")
-    check_identity(kind, new, kind.new_object(request.namespace, request.name))
+    check_identity(kind, new, kind.new_object(patch.namespace, patch.name))
 
 
 # -- the annotation of client-side apply ----------------------------------------------------------------------------

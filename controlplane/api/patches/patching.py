@@ -9,6 +9,7 @@ from typing import Any, Final
 from controlplane.api.codec import as_answered, load_json, read_inner
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import POD_PARTS, conflict, refuse_patched_uid
+from controlplane.api.options import Patch, PatchType
 from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
 from controlplane.api.patches.json_patch import json_patch
@@ -22,7 +23,6 @@ from controlplane.kube.encoding.originals import has_original
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.errors import ApiError, DecodingError, bad_request
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["check_identity", "check_patch", "patched", "patched_values", "undecodable"]
 
@@ -36,29 +36,29 @@ _ENTRIES: Final = "managedFields"
 _SHOWN_CHARS_MAX: Final = 100
 
 
-def check_patch(kind: Kind, request: PatchRequest) -> None:
+def check_patch(kind: Kind, patch: Patch, field_manager: str) -> None:
     """Raise ApiError if the subresource, the type or the options of a patch are not supported."""
     supported = ["", "status", *_PARTS.get(kind.qualified, ()), *(("scale",) if kind.scale else ())]
-    if request.subresource not in supported:
+    if patch.subresource not in supported:
         texts = " and ".join(f'"{name}"' for name in supported)
-        raise bad_request(f'subresource: Unsupported value: "{request.subresource}": supported values: {texts}')
-    if request.type == PatchRequest.STRATEGIC and not kind.has_go_type:
+        raise bad_request(f'subresource: Unsupported value: "{patch.subresource}": supported values: {texts}')
+    if patch.type is PatchType.STRATEGIC and not kind.has_go_type:
         text = (
             "the body of the request was in an unknown format - accepted media types include: "
             "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml"
         )
         raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
     faults = FieldErrors()
-    if request.type == PatchRequest.APPLY and not request.options.field_manager:
+    if patch.type is PatchType.APPLY and not field_manager:
         faults.required("fieldManager", "is required for apply patch")
-    if request.type != PatchRequest.APPLY and request.force:
+    if patch.type is not PatchType.APPLY and patch.force:
         faults.forbidden("force", "may not be specified for non-apply patch")
     if faults.causes:
         raise invalid_options("PatchOptions", faults)
-    check_manager(request.options.field_manager, "PatchOptions")
+    check_manager(field_manager, "PatchOptions")
 
 
-def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnings) -> Any:
+def patched(kind: Kind, old: Any, patch: Patch, warnings: RequestWarnings) -> Any:
     """Apply a patch to ``old``. The result has no defaults yet, and may lack the ``managedFields``.
 
     Raises:
@@ -67,20 +67,20 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
         InvalidError: the result has another uid.
         ConflictError: the patch names another resource version.
     """
-    patch = load_json(request.patch, warnings.repeated)
+    parsed = load_json(patch.body, warnings.repeated)
     # Most patches change only metadata or the status. The other fields need no conversion to JSON and back.
-    names = _patched_fields(request, patch) if kind.is_typed and not (kind.is_json and has_original(old)) else None
+    names = _patched_fields(patch, parsed) if kind.is_typed and not (kind.is_json and has_original(old)) else None
     part, rest = _parted(old, names)
-    if names is not None and (in_metadata := _patched_fields(request, patch.get("metadata", {}))) is not None:
+    if names is not None and (in_metadata := _patched_fields(patch, parsed.get("metadata", {}))) is not None:
         for whole, meta in zip((part, rest), _parted(old.metadata, {"name", *in_metadata}), strict=True):
             whole.metadata.CopyFrom(meta)
-    elif not _may_use_entries(request, patch):
+    elif not _may_use_entries(patch, parsed):
         part.metadata.ClearField(_ENTRIES)
     before = as_answered(part)
     if names is not None:
         before = {name: value for name, value in before.items() if name in names}
-    after = patched_values(before, patch, request, schema_of(kind))
-    if request.type != PatchRequest.STRATEGIC:
+    after = patched_values(before, parsed, patch, schema_of(kind))
+    if patch.type is not PatchType.STRATEGIC:
         _check_type(kind, after, old.metadata.name)
     new = read_inner(kind, after, warnings.unknown, like_go=warnings.unknown is not None)
     warnings.check(kind)
@@ -89,16 +89,16 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
     return new
 
 
-def patched_values(values: dict[str, Any], patch: Any, request: PatchRequest, schema: Schema | None) -> dict[str, Any]:
+def patched_values(values: dict[str, Any], parsed: Any, patch: Patch, schema: Schema | None) -> dict[str, Any]:
     """Apply a parsed patch to plain values. Raises ApiError."""
-    if request.type == PatchRequest.JSON:
-        after = json_patch(values, patch)
-    elif request.type == PatchRequest.STRATEGIC:
-        after = strategic_merge(values, patch, schema)
-    elif request.type != PatchRequest.MERGE:
+    if patch.type is PatchType.JSON:
+        after = json_patch(values, parsed)
+    elif patch.type is PatchType.STRATEGIC:
+        after = strategic_merge(values, parsed, schema)
+    elif patch.type is not PatchType.MERGE:
         raise bad_request("type: Required value: MERGE (RFC 7386), JSON (RFC 6902), STRATEGIC or APPLY")
-    elif isinstance(patch, dict):
-        after = merge_patch(values, patch)
+    elif isinstance(parsed, dict):
+        after = merge_patch(values, parsed)
     else:
         raise bad_request("error decoding patch: a merge patch must be a JSON object")
     if not isinstance(after, dict):
@@ -142,20 +142,20 @@ def check_identity(kind: Kind, new: Any, old: Any) -> None:
         refuse_patched_uid(kind, new, old)
 
 
-def _patched_fields(request: PatchRequest, patch: Any) -> set[str] | None:
+def _patched_fields(patch: Patch, parsed: Any) -> set[str] | None:
     """The fields that are needed to apply a patch or its metadata. None: the patch may concern any field."""
-    if request.type == PatchRequest.JSON or not isinstance(patch, dict):
+    if patch.type is PatchType.JSON or not isinstance(parsed, dict):
         return None
-    has_directive = any(name.startswith("$") for name in patch)
-    return None if has_directive else {"apiVersion", "kind", "metadata", *patch}
+    has_directive = any(name.startswith("$") for name in parsed)
+    return None if has_directive else {"apiVersion", "kind", "metadata", *parsed}
 
 
-def _may_use_entries(request: PatchRequest, patch: Any) -> bool:
+def _may_use_entries(patch: Patch, parsed: Any) -> bool:
     """Whether a patch may read or change ``managedFields``, which take long to convert."""
-    if request.type == PatchRequest.JSON:
-        operations = [one for one in patch if isinstance(one, dict)] if isinstance(patch, list) else []
+    if patch.type is PatchType.JSON:
+        operations = [one for one in parsed if isinstance(one, dict)] if isinstance(parsed, list) else []
         return any(_reaches_entries(one.get(name)) for one in operations for name in ("path", "from"))
-    meta = patch.get("metadata") if isinstance(patch, dict) else None
+    meta = parsed.get("metadata") if isinstance(parsed, dict) else None
     return isinstance(meta, dict) and _ENTRIES in meta
 
 

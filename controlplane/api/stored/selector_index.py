@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from controlplane.api.options import ListOptions
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.conversion import Converter
@@ -40,7 +41,6 @@ from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperative
 from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import Event
-from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest
 from controlplane.store.kv import KVStore
 
 __all__ = ["SelectorIndexes"]
@@ -67,32 +67,32 @@ class SelectorIndexes:
         self._clock = clock
         self._indexes: dict[str, _Index] = {}
 
-    async def page(self, kind: Kind, request: ListRequest) -> Page:
+    async def page(self, kind: Kind, options: ListOptions) -> Page:
         """Return a page of a list, and raise errors, as ``read_page`` does. An unreadable value belongs to the list
         unless the field selector excludes its name or namespace."""
-        page = await self._page(kind, request)
+        page = await self._page(kind, options)
         if not page.unreadable:
             return page
         return replace(
-            page, unreadable=[one for one in page.unreadable if may_select(request.field_selector, kind, one.key)]
+            page, unreadable=[one for one in page.unreadable if may_select(options.field_selector, kind, one.key)]
         )
 
-    async def _page(self, kind: Kind, request: ListRequest) -> Page:
-        matches = parse_selectors(kind, request.label_selector, request.field_selector)
+    async def _page(self, kind: Kind, options: ListOptions) -> Page:
+        matches = parse_selectors(kind, options.label_selector, options.field_selector)
         # A conversion webhook may change labels and fields, and later pages show an older revision than the index.
-        if matches is not None and kind.conversion is None and not request.continue_token and request.limit >= 0:
+        if matches is not None and kind.conversion is None and not options.continue_token and options.limit >= 0:
             index = self._index_of(kind)
-            if (page := await index.page(request, matches)) is not None:
+            if (page := await index.page(options, matches)) is not None:
                 return page
             matches = index.counting(matches)
         return await read_page(
             self._kv,
             kind,
-            request.namespace,
+            options.namespace,
             matches=matches,
-            limit=request.limit,
-            continue_token=request.continue_token,
-            serializable=request.serializable,
+            limit=options.limit,
+            continue_token=options.continue_token,
+            serializable=options.serializable,
             converter=self._converter,
         )
 
@@ -137,20 +137,20 @@ class _Index:
 
         return counted
 
-    async def page(self, request: ListRequest, matches: Predicate) -> Page | None:
+    async def page(self, options: ListOptions, matches: Predicate) -> Page | None:
         """Return the first page of a list. None means that the caller must examine all objects."""
-        is_urgent = bool(required_value(request.field_selector, "spec.nodeName"))
+        is_urgent = bool(required_value(options.field_selector, "spec.nodeName"))
         if not (self._revision or self._updating.locked() or is_urgent or self._is_worth_building):
             return None
         indexed = self._revision
         with kv_errors():
-            moved, newest = await moved_at(self._kv, serializable=request.serializable)
+            moved, newest = await moved_at(self._kv, serializable=options.serializable)
         if newest < indexed:  # an external etcd was restored to an older state, or its member lags
             self._revision = 0
             return None
         if self.kind.old_prefix and not moved:
             return None
-        requirements = requirements_of(request.label_selector, request.field_selector)
+        requirements = requirements_of(options.label_selector, options.field_selector)
         try:
             async with self._updating:
                 if not await self._update(requirements, newest, is_urgent=is_urgent):
@@ -158,10 +158,10 @@ class _Index:
                 revision, selected = self._revision, self._postings.select(requirements)
                 if 2 * len(selected) > max(_OBJECTS_MIN, len(self._postings)):  # a range is read faster than its keys
                     return None
-                prefix = storage.prefix_of(self.kind, request.namespace if self.kind.namespaced else "")
+                prefix = storage.prefix_of(self.kind, options.namespace if self.kind.namespaced else "")
                 keys = sorted(key for key in (*selected, *self._unreadable) if key.startswith(prefix))
-            token = token_from(revision, keys[request.limit]) if 0 < request.limit < len(keys) else ""
-            return await self._read(keys[: request.limit or None], revision, matches, token)
+            token = token_from(revision, keys[options.limit]) if 0 < options.limit < len(keys) else ""
+            return await self._read(keys[: options.limit or None], revision, matches, token)
         except ExpiredError:  # a compaction or a restore came in between
             self._revision = 0
             return None

@@ -8,6 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.api.options import ListOptions, WatchOptions
 from controlplane.api.registry import Kind
 from controlplane.api.stored.changes import BATCH_BYTES, BOOKMARK, EVENT_BYTES, ObjectChange, ObjectEvent, PartialBatch
 from controlplane.api.stored.conversion import Converter
@@ -24,7 +25,7 @@ from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperative
 from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, UnavailableError, bad_request
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, WatchEvent, WatchRequest
+from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
 from controlplane.store.kv import KVStore
 
 __all__ = ["Watches", "parse_resource_version"]
@@ -83,35 +84,34 @@ class Watches:
 
     @asynccontextmanager
     async def open(
-        self, kind: Kind, request: WatchRequest, listed: Callable[[Page], None] | None = None, *, may_omit: bool = True
+        self, kind: Kind, options: WatchOptions, listed: Callable[[Page], None] | None = None, *, may_omit: bool = True
     ) -> AsyncIterator[AsyncIterator[list[ObjectEvent]]]:
-        """Watch the changes after the request's resource version. If it is empty or "0", the watch starts with the
-        existing objects as ADDED events and a bookmark. ``listed`` gets these objects first.
+        """Watch the changes after the resource version of the options. If it is empty or "0", the watch starts with
+        the existing objects as ADDED events and a bookmark. ``listed`` gets these objects first.
 
         The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
         Without ``may_omit``, it fails at every unreadable value.
         """
-        term = required_term(request.label_selector, request.field_selector)
-        matches = parse_selectors(kind, request.label_selector, request.field_selector)
-        since = parse_resource_version(request.resource_version)
+        term = required_term(options.label_selector, options.field_selector)
+        matches = parse_selectors(kind, options.label_selector, options.field_selector)
+        since = parse_resource_version(options.resource_version)
         await CooperativeLoop(self._clock).give()  # after a restart, thousands of clients open their watches at once
-        selection = _Selection(kind, request.field_selector, matches, may_omit)
-        async with aclosing(self._events(request, selection, term, since, listed)) as events:
+        selection = _Selection(kind, options.field_selector, matches, may_omit)
+        async with aclosing(self._events(options, selection, term, since, listed)) as events:
             yield events
 
     async def _events(
         self,
-        request: WatchRequest,
+        options: WatchOptions,
         selection: _Selection,
         term: Term | None,
         since: int,
         listed: Callable[[Page], None] | None,
     ) -> AsyncGenerator[list[ObjectEvent]]:
-        kv, bookmarks, turns = self._kv, request.bookmarks, CooperativeLoop(self._clock)
+        kv, bookmarks, turns = self._kv, options.bookmarks, CooperativeLoop(self._clock)
         kind, matches, obscure_event = selection.kind, selection.matches, selection.obscure_event
         if not since:
-            labels, fields = request.label_selector, request.field_selector
-            existing = ListRequest(namespace=request.namespace, label_selector=labels, field_selector=fields)
+            existing = ListOptions(options.namespace, options.label_selector, options.field_selector)
             page = await self._indexes.page(kind, existing)
             page.check(may_omit=selection.may_omit)
             if listed is not None:
@@ -129,7 +129,7 @@ class Watches:
                     batch, size_bytes = [], 0
             yield [ObjectEvent(BOOKMARK, since)]
         while True:
-            places, events = await _places_from(kv, kind, request.namespace, since), 0
+            places, events = await _places_from(kv, kind, options.namespace, since), 0
             asked = places.watch_request(since, progress_notify=bookmarks)
             is_partial, is_plain = False, not places.both and kind.conversion is None
             with kv_errors():

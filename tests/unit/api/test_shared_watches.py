@@ -209,7 +209,7 @@ async def test_readers_continue_after_the_shared_watch_has_ended() -> None:
     async with rig() as r:
         client = r.shared("n1", r.cluster.kv.revision)
         await settle()
-        (shared,) = r.cluster.api._watches._shared._watches.values()
+        (shared,) = r.cluster.api.operations._watches._shared._watches.values()
         shared.task.cancel()
         for name in ("a", "b"):
             await r.cluster.create(pod(name, node="n1"))
@@ -224,7 +224,7 @@ async def test_a_reader_that_does_not_read_holds_a_limited_number_of_events(monk
         _, slow, fast = (r.pair("pods", "", "", "", r.cluster.kv.revision, with_own=False)[0] for _ in range(3))
         slow.reading.clear()
         await settle()
-        (shared,) = r.cluster.api._watches._shared._watches.values()
+        (shared,) = r.cluster.api.operations._watches._shared._watches.values()
         names = [f"pod-{number}" for number in range(30)]
         for name in names:
             await r.cluster.create(pod(name))
@@ -246,7 +246,7 @@ async def test_a_reader_that_is_dropped_within_a_large_transaction_gets_all_its_
         puts = [put_op(key, storage.encode(PODS, obj)[0]) for key, obj in values.items()]
         await r.cluster.kv.txn(etcd.TxnRequest(success=puts))
         await settle()
-        (shared,) = r.cluster.api._watches._shared._watches.values()
+        (shared,) = r.cluster.api.operations._watches._shared._watches.values()
         shared.task.cancel()
         await settle()
         client.reading.set()

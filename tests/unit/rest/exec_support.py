@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from controlplane.api.service import ResourceService
+from controlplane.api.client_requests import ClientRequests
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code
 from controlplane.kube.errors import UnavailableError
@@ -103,7 +103,7 @@ async def site(caplog: pytest.LogCaptureFixture) -> AsyncIterator[Site]:
     cluster = await Cluster(agents=agents).start()
     await cluster.create(node("n1"))
     await cluster.create(pod("p", node="n1"))
-    api = KubernetesApi(ResourceService(cluster.api), cluster.api.served_kinds, lambda _: {}, SystemClock())
+    api = KubernetesApi(ClientRequests(cluster.api), cluster.api.served_kinds, lambda _: {}, SystemClock())
     server = ObservabilityServer("127.0.0.1:0", {}, routes=api.routes())
     await server.start()
     async with aiohttp.ClientSession() as http:

@@ -7,7 +7,7 @@ from typing import Any, Self
 
 import aiohttp
 
-from controlplane.api.service import ResourceService
+from controlplane.api.client_requests import ClientRequests
 from controlplane.base.clock import SystemClock
 from controlplane.pb.etcd.rpc_pb2 import CompactionRequest
 from controlplane.rest.server import KubernetesApi
@@ -39,8 +39,8 @@ class Site:
     def __init__(self, cluster: Cluster | None = None, *, guarded: bool = False) -> None:
         self.cluster = cluster or Cluster()
         self.cluster.api.access.certificates = guarded
-        service = ResourceService(self.cluster.api)
-        self.api = KubernetesApi(service, self.cluster.api.served_kinds, lambda _request: {}, SystemClock())
+        requests = ClientRequests(self.cluster.api)
+        self.api = KubernetesApi(requests, self.cluster.api.served_kinds, lambda _request: {}, SystemClock())
         self._server = ObservabilityServer(
             "127.0.0.1:0", {}, routes=self.api.routes(), body_bytes_max=1 << 22, versions=self.api.versions
         )

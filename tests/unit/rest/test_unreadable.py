@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 import pytest
 
+from controlplane.api.client_requests import ClientRequests
+from controlplane.api.options import ListOptions
 from controlplane.api.request import Request
-from controlplane.api.service import ResourceService
 from controlplane.base.security import identity
 from controlplane.kube.errors import UnreadableError
 from controlplane.kube.users import Attributes
@@ -111,7 +113,8 @@ async def test_over_grpc_only_an_agent_gets_an_incomplete_list() -> None:
 
     async def listed(caller: identity.Identity | None) -> object:
         request = Request(cluster.clock, Attributes(""), identity=caller)
-        return await ResourceService(cluster.api).answer("List", api_pb2.ListRequest(resource="services"), request)
+        page = partial(cluster.api.operations.page, cluster.api.served_kinds.of_resource("services"), ListOptions())
+        return await ClientRequests(cluster.api).answer(request, (), page, writes=False)
 
     with pytest.raises(UnreadableError, match="default/odd"):
         await listed(None)

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from controlplane.api.extensions.custom_resources import kinds_of
+from controlplane.api.options import Patch, PatchType
 from controlplane.api.ownership.recording import FieldWriter
 from controlplane.api.patches.applying import server_side_applied
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import InvalidError
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from tests.unit.api.extensions.custom_resources_support import created, definition, version
 
 TEXT = {"type": "string"}
@@ -38,7 +38,7 @@ async def apply():
 
     def applied(fields: dict[str, Any], old: Any = None, subresource: str = "") -> Any:
         ship = {"apiVersion": kind.api_version, "kind": kind.kind, "metadata": {"name": "a"}, **fields}
-        request = PatchRequest(namespace="default", name="a", patch=json.dumps(ship).encode())
+        request = Patch("default", "a", PatchType.APPLY, json.dumps(ship).encode())
         return server_side_applied(kind, old, request, FieldWriter("tool", 1, subresource), RequestWarnings())
 
     return applied

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from controlplane.api.options import Patch, PatchType
 from controlplane.api.ownership.entries import OwnerEntry
 from controlplane.api.ownership.fields import path_of
 from controlplane.api.ownership.recording import in_current_schema
@@ -16,7 +17,6 @@ from controlplane.api.registry import kind_of_resource
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.errors import ApiError, ConflictError
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from tests.unit.api.support import pod
 
 PODS = kind_of_resource("pods")
@@ -50,7 +50,7 @@ def test_a_json_patch_converts_managed_fields_only_if_it_reaches_them() -> None:
     """The fields of an entry are nested deeper than their object, so they made patches of deep objects fail."""
 
     def patch(old, **operation):
-        request = PatchRequest(type=PatchRequest.JSON, patch=json.dumps([operation]).encode())
+        request = Patch("", "", PatchType.JSON, json.dumps([operation]).encode())
         return patched(PODS, old, request, RequestWarnings())
 
     old = pod("a")

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from controlplane.api.codec import from_dict, load_manifests
+from controlplane.api.options import Patch, PatchType
 from controlplane.api.patches import patching
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.kube.encoding.presence import same
-from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 PODS = kind_of_resource("pods")
 (MANIFEST,) = load_manifests((Path(__file__).parents[1] / "data/full-pod.yaml").read_text())
@@ -22,7 +22,7 @@ READY = {"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-31T08
 def patched(patch):
     old = from_dict({**MANIFEST, "status": {"phase": "Pending", "conditions": [{**READY, "type": "PodScheduled"}]}})
     old.spec.enableServiceLinks = False
-    request = PatchRequest(type=PatchRequest.STRATEGIC, patch=json.dumps(patch).encode())
+    request = Patch("", "", PatchType.STRATEGIC, json.dumps(patch).encode())
     return patching.patched(PODS, old, request, RequestWarnings())
 
 

@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 import yaml
 from click.testing import CliRunner, Result
 
+from controlplane.api.client_requests import ClientRequests
 from controlplane.api.codec import from_dict
 from controlplane.api.server import ApiServer
-from controlplane.api.service import ResourceService
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.client.http_client import HttpClient
@@ -91,7 +91,7 @@ class Rig:
     @asynccontextmanager
     async def connect_http(self, endpoints: Sequence[str] = ()) -> AsyncIterator[HttpClient]:
         """Serve the HTTP API in the loop of a command, and yield a client of it."""
-        api = KubernetesApi(ResourceService(self.api), self.api.served_kinds, lambda _: {}, SystemClock())
+        api = KubernetesApi(ClientRequests(self.api), self.api.served_kinds, lambda _: {}, SystemClock())
         server = ObservabilityServer("127.0.0.1:0", {}, routes=api.routes())
         await server.start()
         try:

@@ -16,10 +16,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from controlplane.api.client_requests import ClientRequests
 from controlplane.api.codec import from_dict
 from controlplane.api.operator_service import OperatorService
 from controlplane.api.server import ApiServer
-from controlplane.api.service import ResourceService, add_services
+from controlplane.api.service import add_services
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
@@ -78,7 +79,7 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
         api = ApiServer(LocalKV(raft, store, clock=clock, rand=rand), clock=clock, rand=rand)
         add_services(server, api)
         operator_pb2_grpc.add_OperatorServicer_to_server(OperatorService(raft, store, clock), server)
-        routes = KubernetesApi(ResourceService(api), api.served_kinds, lambda _: {}, clock).routes()
+        routes = KubernetesApi(ClientRequests(api), api.served_kinds, lambda _: {}, clock).routes()
         webs.append(ObservabilityServer("127.0.0.1:0", {}, routes=routes))
         await webs[-1].start()
         await server.start()
