@@ -12,10 +12,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.volumes import BY_HAND, LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import (
-    Node,
     PersistentVolume,
     PersistentVolumeClaim,
     PodSpec,
@@ -25,14 +23,12 @@ from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
 __all__ = [
     "DECLARED_FEATURES",
-    "is_old_agent",
-    "unsupported_by_old_agents",
     "unsupported_in_claim",
     "unsupported_in_pod",
     "unsupported_in_volume",
 ]
 
-#: The ``status.declaredFeatures`` of an agent's Node, besides its protections. Agents up to 0.7.0 declare none.
+#: The ``status.declaredFeatures`` of an agent's Node, besides its protections.
 DECLARED_FEATURES: Final = (
     "InPlacePodLevelResourcesVerticalScaling",
     "InPlacePodVerticalScalingInitContainers",
@@ -55,24 +51,6 @@ def unsupported_in_pod(spec: PodSpec) -> str:
         if field := _in_source(volume.volumeSource):
             return f"spec.volumes[{index}].{field}"
     return "spec.resourceClaims" if spec.resourceClaims else ""
-
-
-def is_old_agent(node: Node) -> bool:
-    """Return whether an agent of 0.7.0 or earlier runs the node."""
-    return not node.status.declaredFeatures and runs_our_agent(node)
-
-
-def unsupported_by_old_agents(spec: PodSpec) -> str:
-    """Check a pod for the fields that only agents after 0.7.0 support."""
-    for container in (*spec.initContainers, *spec.containers):
-        if container.restartPolicyRules:
-            return "restartPolicyRules"
-        if container.volumeDevices:
-            return "volumeDevices"
-        for variable in container.env:
-            if variable.valueFrom.HasField("fileKeyRef") and not variable.valueFrom.fileKeyRef.optional:
-                return "fileKeyRef"
-    return ""
 
 
 def _in_source(source: VolumeSource) -> str:

@@ -27,7 +27,7 @@ REPLICA_HOSTS: Final = "quarterdeck.dev/replica-hosts"
 def replica_hosts(slices: Iterable[EndpointSlice]) -> set[str] | None:
     """The names and addresses of the machines that have a replica. Slices of other Services are ignored.
 
-    Returns None if the Service's slices lack the annotation, as they do while a replica of release 0.5.0 leads.
+    Returns None if the Service's slices lack the annotation, like those that releases up to 0.5.0 stored.
     """
     found, annotated = set[str](), []
     for one in slices:

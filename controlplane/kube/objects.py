@@ -3,7 +3,6 @@ functions are pure."""
 
 from __future__ import annotations
 
-import re
 from typing import Any, Final, TypeVar
 
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
@@ -30,7 +29,6 @@ __all__ = [
     "ObjT",
     "TaintKey",
     "containers_of",
-    "is_before_0_7",
     "node_has_bad_disk",
     "node_is_out_of_service",
     "node_is_ready",
@@ -145,11 +143,6 @@ def node_relays(node: Node) -> bool:
     return ready is not None and (
         ready.status == "True" or (ready.status == "False" and ready.message == SHUTTING_DOWN)
     )
-
-
-def is_before_0_7(version: str) -> bool:
-    """Whether a replica or an agent knows neither revoked names, nor limited users, nor private metrics."""
-    return re.match(r"v?0\.[0-6]\.", version) is not None
 
 
 def pod_is_finished(pod: Pod) -> bool:

@@ -3,8 +3,8 @@
 The view stays as it is while no replica answers. Its objects have versions of their own, which always increase. The
 node leaves a stale replica only when another one is ready, so the lack of a leader ends no stream.
 
-Replicas of 0.8.0 serve no views, and a replica without a quorum serves only lists. The node then runs a publisher
-itself, on ordinary watches, until a replica serves its view.
+A replica without a quorum serves only lists. A node that starts then runs a publisher itself, on ordinary watches,
+until a replica serves its view.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ log = logging.getLogger("quarterdeck.views")
 #: A request names at most this many topics. A replica sends the others again.
 _HELD_MAX: Final = 1_000
 #: The node's session reports these failures too.
-_EXPECTED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.FAILED_PRECONDITION)
+_EXPECTED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
 #: The health service shows the readiness of a replica under this name.
 _READINESS: Final = "quarterdeck.v1.Resources"
 
@@ -231,7 +231,7 @@ class NodeView:
     # -- replicas ------------------------------------------------------------------------------------------------------
 
     async def _follow_replicas(self, pool: EndpointPool) -> None:
-        backoff, failures, has_old_replica = Backoff(self._rand, base_s=0.05, cap_s=1.0), 0, False
+        backoff = Backoff(self._rand, base_s=0.05, cap_s=1.0)
         while True:
             endpoint, pause_s, self._has_answer = pool.current, 0.0, False
             call = ViewsStub(pool.channel(endpoint)).Follow(self._request())
@@ -245,18 +245,13 @@ class NodeView:
                 pool.failed(endpoint)
                 if self._has_answer:  # in a large cluster, the followers of a replica must not all move at once
                     pause_s = self._rand.random() * (self._heartbeat_s - NODE_HEARTBEAT_S) / 2
-                failures += 1
-                has_old_replica |= error.code() is grpc.StatusCode.UNIMPLEMENTED
                 level = logging.DEBUG if error.code() in _EXPECTED else logging.WARNING
                 log.log(level, "event=view_interrupted endpoint=%s reason=%r", endpoint, error.details())
             finally:
                 call.cancel()
                 self._is_stale.clear()
             if self._has_answer:
-                failures, has_old_replica = 0, False
                 backoff.reset()
-            elif has_old_replica and failures >= len(pool.endpoints):
-                self._needs_publisher.set()
             size_factor = max(1.0, self._heartbeat_s / 2)
             await self._clock.sleep(max(pause_s, size_factor * backoff.next_s()))
 

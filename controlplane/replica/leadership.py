@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from controlplane.api.access.token_algorithm import TokenAlgorithm
@@ -54,14 +53,7 @@ class LeaderWork:
         raft = backend.raft if isinstance(backend, EmbeddedBackend) else None
         settling_s = 0.0 if raft is not None else _SETTLING_S
         self._token_algorithm = TokenAlgorithm(kv, backend.group, SystemClock(), settling_s=settling_s)
-        self._relocation = Relocation(
-            kv,
-            backend.group,
-            SystemClock(),
-            settling_s=settling_s,
-            # Without the tail of the log, the archive would get a gap.
-            cut_snapshot=partial(raft.cut_snapshot, keep_tail=True) if raft is not None else None,
-        )
+        self._relocation = Relocation(kv, backend.group, SystemClock())
         #: The term in which this replica leads, according to Raft. None: another replica leads.
         self._led_term: int | None = None
         self._leadership_changed = asyncio.Event()

@@ -18,7 +18,6 @@ import aiohttp
 from controlplane.api.destinations import Destination, NodeDestinations, unavailable
 from controlplane.base.errors import Code
 from controlplane.kube.errors import NotFoundError, UnavailableError
-from controlplane.kube.objects import is_before_0_7
 from controlplane.rest.relay import HttpRelay, Outgoing
 
 __all__ = ["ProxyRoute", "route_to_node"]
@@ -81,19 +80,10 @@ def route_to_node(
     tls = replica_tls() if method == "GET" else None
     if not ports.is_agent:
         return ProxyRoute(ports.asked, tls, server, limit_s)
-    is_old = is_before_0_7(node.status.nodeInfo.kubeletVersion)
-    if (
-        (path == "/metrics" or path.startswith(_POD_PATHS))
-        and tls is not None
-        and ports.secure is not None
-        and not is_old
-    ):
+    is_private = path == "/metrics" or path.startswith(_POD_PATHS) or path in _USAGE_PATHS
+    if is_private and tls is not None and ports.secure is not None:
         return ProxyRoute(ports.secure, tls, server, limit_s)  # the plain port omits private data
-    if path not in _USAGE_PATHS or method != "GET":
-        return ProxyRoute(ports.asked, None, server, limit_s)
-    why_missing = f"{server} ({node.status.nodeInfo.kubeletVersion}) does not serve {path}; upgrade the agent"
-    if tls is not None and ports.secure is not None:
-        return ProxyRoute(ports.secure, tls, server, limit_s, why_missing)
-    if path == "/stats/summary":
+    if path == "/stats/summary" and method == "GET":
         why_missing = f"{server} serves {path} only in a cluster with TLS; read /metrics/cadvisor instead"
-    return ProxyRoute(ports.asked, None, server, limit_s, why_missing)
+        return ProxyRoute(ports.asked, None, server, limit_s, why_missing)
+    return ProxyRoute(ports.asked, None, server, limit_s)

@@ -16,7 +16,7 @@ For network policies, a node can read these policies, the namespaces, and a redu
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
@@ -38,6 +38,7 @@ __all__ = [
 ]  # fmt: skip
 
 _CERTIFICATE_REQUESTS: Final = "podcertificaterequests"
+#: A read of these resources must name the object, and the pod that needs it.
 _ONE_BY_ONE: Final = frozenset(
     {"configmaps", "persistentvolumeclaims", "persistentvolumes", "secrets", "serviceaccounts", _CERTIFICATE_REQUESTS}
 )
@@ -45,8 +46,6 @@ _READS: Final = _ONE_BY_ONE | {
     "clustertrustbundles", "endpointslices", "events", "ingressclasses", "ingresses", "namespaces", "networkpolicies",
     "nodes", "runtimeclasses", "services",
 }  # fmt: skip
-#: A read of these resources must name the pod that needs the object.
-_FOR_POD: Final = _ONE_BY_ONE - {"configmaps"}
 
 
 async def why_not_for_agent(agent: Identity, method: str, request: Any, calls: ResourceCalls) -> str:
@@ -78,7 +77,7 @@ def why_never_for_agent(agent: Identity, method: str, request: Any) -> str:
             return f"a node reads the {request.resource} that its pods name, one by one"
         if request.resource == "events" and method != "GET":
             return "a node reads only single events, to update its own"
-        if request.resource in _FOR_POD and not (request.for_pod or request.for_ingress):
+        if request.resource in _ONE_BY_ONE and not (request.for_pod or request.for_ingress):
             return f"a node reads a {request.resource.removesuffix('s')} for a pod, which it must name"
     return ""
 
@@ -130,44 +129,28 @@ async def _why_not_needed(node: str, request: Any, calls: ResourceCalls) -> str:
     resource = getattr(request, "resource", "")
     if resource not in _ONE_BY_ONE and not isinstance(request, api_pb2.CreateTokenRequest):
         return ""
-    why = ""
+    if not request.for_pod:
+        return "a node gets a token for a pod, which it must name"
     # Try without a quorum first. A lagging replica may not know the pod yet, so a refusal needs a read with a quorum.
-    for serializable in (True, False):
-        why = "there is no such pod" if request.for_pod else "no pod of this node names it"
-        async for pod in _pods_meant(node, request, calls, serializable=serializable):
-            refusal = why_not_for_pod(node, pod, request)
-            if not refusal and resource == "persistentvolumes":
-                refusal = await _why_not_volume(pod, request.name, calls, serializable=serializable)
-            if not refusal:
-                return ""
-            if request.for_pod:
-                why = refusal
-    return why
+    if not await _why_not_for_named_pod(node, request, calls, serializable=True):
+        return ""
+    return await _why_not_for_named_pod(node, request, calls, serializable=False)
 
 
-async def _pods_meant(node: str, request: Any, calls: ResourceCalls, *, serializable: bool) -> AsyncIterator[Pod]:
-    """Yield the pod that a request is made for.
-
-    Agents of the first release do not name a pod. For them, this yields all pods of the node in the namespace. These
-    agents read a ConfigMap only when a container starts.
-    """
-    if request.for_pod:
-        get = api_pb2.GetRequest(
-            resource="pods", namespace=request.namespace, name=request.for_pod, serializable=serializable
-        )
-        with contextlib.suppress(NotFoundError):
-            yield (await calls.get(get)).pod
-        return
-    of_node = api_pb2.ListRequest(
-        resource="pods", namespace=request.namespace, field_selector=f"spec.nodeName={node}", serializable=serializable
+async def _why_not_for_named_pod(node: str, request: Any, calls: ResourceCalls, *, serializable: bool) -> str:
+    """Read the pod that a request is made for, and return why it does not need the object, or an empty string."""
+    get = api_pb2.GetRequest(
+        resource="pods", namespace=request.namespace, name=request.for_pod, serializable=serializable
     )
-    while True:
-        page = await calls.list(of_node)
-        for item in page.items:
-            yield item.pod
-        if not page.continue_token:
-            return
-        of_node.continue_token = page.continue_token
+    try:
+        pod = (await calls.get(get)).pod
+    except NotFoundError:
+        return "there is no such pod"
+    if why := why_not_for_pod(node, pod, request):
+        return why
+    if getattr(request, "resource", "") == "persistentvolumes":
+        return await _why_not_volume(pod, request.name, calls, serializable=serializable)
+    return ""
 
 
 def why_not_for_pod(node: str, pod: Pod, request: Any) -> str:

@@ -70,7 +70,7 @@ def _key_of(manifest: Mapping[str, Any], kinds: ServedKinds) -> bytes:
 
 
 async def end_open_access(store: ObjectStore) -> None:
-    """Make replicas of earlier releases refuse users without a role, too. The leader calls this. Raises ApiError.
+    """Make replicas of 0.9.0 refuse users without a role, too. The leader calls this. Raises ApiError.
 
     Invariant: this deletes only ``OPEN_BINDING``, which grants nothing here. The log keeps its role and subjects.
     """

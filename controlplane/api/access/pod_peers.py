@@ -1,5 +1,5 @@
 """The names, labels, addresses and ports of all pods, for agents that find the peers of network policies themselves.
-These are agents of 0.8.0, and those that start without a quorum.
+An agent does so if it starts without a quorum.
 
 A node may list and watch pods only with the field selector ``UNFINISHED``, and always gets this reduced view. So it
 learns nothing about the commands, variables and volumes of other nodes' pods.

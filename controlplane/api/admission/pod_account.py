@@ -158,7 +158,7 @@ def _token_source(*, tls: bool) -> VolumeSource:
 
 
 def without_token_volumes(pods: Iterable[Pod]) -> list[Pod]:
-    """Return copies of the pods without token volumes, for agents of an earlier release that refuses these volumes."""
+    """Return copies of the pods without token volumes, for agents that do not declare ``projected_volumes``."""
     found = []
     for pod in pods:
         plain = Pod()

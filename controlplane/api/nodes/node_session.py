@@ -66,7 +66,7 @@ class NodeSession:
         self._sent_revocations = Revocations()
         self.node_name = hello.node_name
         self.boot_id = hello.boot_id
-        #: Views came with the same release as slower heartbeats.
+        #: An agent that adapts its heartbeats also follows a view.
         self.expects_view = hello.adapts_heartbeats
         self.chooses_replica = hello.chooses_replica
         self._contact = node_pb2.HeartbeatAck.REACHES_LEADER
@@ -120,13 +120,6 @@ class NodeSession:
     def reporting(self, pod: Pod, phase: str | None) -> None:
         """Note that a report of the agent is about to be written, so that it is not sent back."""
         self._assignments.reporting(pod, phase)
-
-    def withdraw_slack(self) -> None:
-        """Tell the agent its shorter interval now, and not in the answer to its next heartbeat. The silence that it was
-        allowed so far does not count."""
-        if self.slack_s and self._heartbeat is None:
-            self._heartbeat, self.last_heard_s = 0, min(self._clock.monotonic(), self.last_heard_s + self.slack_s)
-            self._to_send.set()
 
     def tell_contact(self, contact: node_pb2.HeartbeatAck.LeaderContact.ValueType) -> None:
         """Tell the agent whether this replica reaches a leader. An agent that chooses its replica is told at once."""

@@ -5,7 +5,6 @@ A refused report would also lose everything else in it, such as the readiness of
 
 from __future__ import annotations
 
-from controlplane.api.rules.addresses import parse_ip
 from controlplane.api.rules.core.pod_status import may_run_again
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
@@ -24,12 +23,6 @@ def make_acceptable(status: PodStatus, stored: Pod) -> None:
         final = stored.status
         status.MergeFrom(PodStatus(phase=final.phase, reason=final.reason or None, message=final.message or None))
     _keep_final_states(status, stored)
-    # Agents of earlier releases report the host of `--listen`, which may be a name.
-    if status.hostIPs and parse_ip(status.hostIP) is None:
-        status.ClearField("hostIPs")
-        if status.podIP == status.hostIP:
-            status.ClearField("podIP")
-            status.ClearField("podIPs")
 
 
 def _keep_final_states(status: PodStatus, stored: Pod) -> None:

@@ -57,7 +57,6 @@ class SessionReporter:
     Attributes:
         contact: whether the reports reach a leader, and why not.
         is_isolated: whether the replica has been cut off for longer than its recent delays explain.
-        allows_slack: whether the last leader that answered lets agents extend their intervals.
     """
 
     def __init__(
@@ -71,7 +70,6 @@ class SessionReporter:
     ) -> None:
         self.contact = HeartbeatAck.REACHES_LEADER
         self.is_isolated = False
-        self.allows_slack = False
         self._group = group
         self._config = config
         self._clock = clock
@@ -122,7 +120,6 @@ class SessionReporter:
                 answer = await self._call(leader, SESSIONS_CHANNEL, payload)
                 ack = sessions_pb2.SessionReportAck.FromString(answer)
                 result = "delivered" if ack.leading else "not_leading"
-                self.allows_slack = ack.allows_slack
                 self._informed = (leader, status.term) if ack.knows_all_sessions else None
             except StatusError as error:
                 result = "failed"

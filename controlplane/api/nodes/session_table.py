@@ -27,8 +27,8 @@ from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 
 __all__ = ["NodeContact", "SessionTable"]
 
-#: A replica of an earlier release that sent a report within this time may come back with the same release.
-_RETURNS_S: Final = 60.0
+#: The slack that a replica has reported counts for this long, because its agents may still extend their intervals.
+_SLACK_LASTS_S: Final = 60.0
 #: A replica reports at least twice in this time. In a large cluster, a report may take a quarter of the slack more.
 _REPORTS_S: Final = 1.0
 #: In a healthy cluster, an agent whose replica has failed has a new session after this time and two slacks.
@@ -84,9 +84,7 @@ class _Replica:
     heard_s: float
     #: For each node with a session, whether it follows a view.
     sessions: dict[str, bool]
-    spares_pods: bool
-    #: The slack is None if the replica belongs to an earlier release.
-    slack_s: float | None
+    slack_s: float
     view_nodes: Sequence[str]
 
 
@@ -163,11 +161,11 @@ class SessionTable:
             return False
         sessions = dict(previous.sessions) if previous is not None and report.omitted else {}
         sessions.update((session.node_name, session.expects_view) for session in report.sessions)
-        slack_s = report.slack_ms / 1000 if report.knows_slack else None
         self._replicas[report.replica] = _Replica(
-            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s, report.view_nodes
+            report.replica_boot_id, report.sequence, now_s, sessions, report.slack_ms / 1000, report.view_nodes
         )
-        self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
+        recent = [one for one in self._replicas.values() if now_s - one.heard_s < _SLACK_LASTS_S]
+        self._reported_slack_s = max(one.slack_s for one in recent)
         if before is not None:
             delay_s = now_s - before.heard_s - _REPORTS_S / 2 - self.slack_s / 4
             self._delays.process_was_late(report.replica, delay_s, now_s)
@@ -190,24 +188,12 @@ class SessionTable:
         is_next = previous is not None and report.sequence == previous.sequence + 1
         return not report.omitted or (is_next and len(sessions) == len(report.sessions) + report.omitted)
 
-    def is_upgrade(self, now_s: float) -> bool:
-        """Whether the next leader may be a replica of an earlier release, which evicts the pods of a node immediately
-        when the node is not ready."""
-        return any(not one.spares_pods for one in self._recent(now_s))
-
-    def allows_slack(self, now_s: float) -> bool:
-        """Whether agents may extend their intervals. A leader of an earlier release would take that for silence."""
-        return all(one.slack_s is not None for one in self._recent(now_s))
-
     def connected(self, now_s: float) -> list[str]:
         """Return the nodes that have their session and their view on replicas that still report."""
         alive = [one for one in self._replicas.values() if now_s - one.heard_s < _REPORTS_S + self.slack_s / 4]
         views = {name for one in alive for name in one.view_nodes}
         sessions = (session for one in alive for session in one.sessions.items())
         return [name for name, expects_view in sessions if name in views or not expects_view]
-
-    def _recent(self, now_s: float) -> list[_Replica]:
-        return [one for one in self._replicas.values() if now_s - one.heard_s < _RETURNS_S]
 
     def is_open(self, node: str) -> bool:
         """Whether a node has a session, according to the last reports."""

@@ -421,14 +421,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
                         session.replicas_changed(endpoints)
                 self._judge_silence(has_stalled=stopwatch.read(self._clock.monotonic()) >= step_s)
                 if not self._closing:
-                    deliveries.create_task(self._deliver_report())
-
-    async def _deliver_report(self) -> None:
-        """Send one report. If the leader allows no slack, the agents must learn that at once."""
-        await self._reporter.deliver(self._report)
-        if not self._reporter.allows_slack:
-            for session in self._sessions.values():
-                session.withdraw_slack()
+                    deliveries.create_task(self._reporter.deliver(self._report))
 
     def _judge_silence(self, *, has_stalled: bool) -> None:
         """Close the sessions that have been silent for very long, unless this replica is late itself."""
@@ -454,7 +447,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
                 _send_away(session, _CUT_OFF)
 
     def _granted_slack_s(self) -> float:
-        return self.table.own_slack_s if self._reporter.allows_slack else 0.0
+        return self.table.own_slack_s
 
     def close(self) -> None:
         """Send all agents to other replicas and refuse new sessions, because this replica stops. No more reports are
@@ -498,6 +491,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             ],
             omitted=len(sessions) - len(listed),
             departures=[departure for _, departure in self._departures.values()],
+            # Without these two, a leader of 0.9.0 takes this replica for an older one.
             spares_pods=True,
             knows_slack=True,
             view_nodes=self._view_nodes() if heartbeat_interval_s(self._nodes()) > NODE_HEARTBEAT_S else (),
@@ -510,11 +504,10 @@ class Sessions(node_pb2_grpc.NodesServicer):
             report = sessions_pb2.SessionReport.FromString(payload)
         except DecodeError as error:
             raise StatusError(Code.INVALID_ARGUMENT, f"session report of {peer}: {error}") from error
-        now_s = self._clock.monotonic()
-        knows_all = self.table.report(report, now_s)
+        knows_all = self.table.report(report, self._clock.monotonic())
         return sessions_pb2.SessionReportAck(
             leading=self._group.status().role == "leader",
-            allows_slack=self.table.allows_slack(now_s),
+            allows_slack=True,  # a replica of 0.9.0 gives its agents no slack without it
             knows_all_sessions=knows_all,
         ).SerializeToString()
 

@@ -1,9 +1,9 @@
 """Find objects that may still have the keys that an earlier release gave them.
 
 Earlier releases stored Nodes, Services and Endpoints at other keys than Kubernetes. The leader moves them
-(``relocation``) when no replica of such a release is left. The value of :data:`LAYOUT_KEY` tells how far the move is:
+(``relocation``). The value of :data:`LAYOUT_KEY` tells how far the move is:
 
-- no value: new objects get old keys too, because replicas of earlier releases look only there;
+- no value: the move has not begun, also in a new cluster, and new objects get old keys too;
 - :data:`MOVING`: new objects get new keys, and each existing object is moved in a transaction;
 - :data:`MOVED`: no object has an old key, and readers use only new keys.
 

@@ -1,17 +1,15 @@
 """The leader moves objects from the keys of earlier releases to those that Kubernetes uses. See ``places`` for how
 readers find objects in the meantime.
 
-The move starts when every replica has answered that it reads old and new keys: a replica of an earlier release would
-treat a moved object as deleted. Each object moves in a nested transaction of its own, which fails if the object has
-changed since it was read. One write carries several of them. The move may be interrupted at any time; the next leader
-continues it.
+Each object moves in a nested transaction of its own, which fails if the object has changed since it was read. One write
+carries several of them. The move may be interrupted at any time; the next leader continues it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from controlplane.api.kinds import BUILT_IN
@@ -27,21 +25,14 @@ from controlplane.kube.errors import FencedError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.raft.types import PeerHandler
 from controlplane.store.kv import KVStore
 
 __all__ = ["Relocation"]
 
 log = logging.getLogger("quarterdeck.api")
 
-#: Channel on which a replica answers if it reads old and new keys.
-CHANNEL: Final = "both-places"
-#: Channel on which a replica saves a snapshot before it answers.
-_SNAPSHOT_CHANNEL: Final = "snapshot-before-relocation"
-_TIMEOUT_MS: Final = 700
-#: Enough time to write a state of several gigabytes to disk.
-_SNAPSHOT_TIMEOUT_MS: Final = 120_000
-_ASK_AGAIN_S: Final = 1.0
+#: A leader of 0.9.0 moves no object until every replica has answered on these channels.
+_CHANNELS: Final = ("both-places", "snapshot-before-relocation")
 _RETRY_S: Final = 5.0
 _CLOSED: Final = "its value cannot be opened"
 #: Limits of one write: large enough to move thousands of nodes in a second, small enough that other writes hardly wait.
@@ -51,32 +42,13 @@ _KINDS: Final = tuple(kind for kind in BUILT_IN if kind.old_prefix)
 
 
 class Relocation:
-    """Moves the objects while this replica leads, and answers the leader's questions otherwise.
+    """Moves the objects while this replica leads."""
 
-    Args:
-        settling_s: how long all replicas must have answered without interruption. This matters if the group does not
-            include replicas that are just restarting.
-        cut_snapshot: saves a snapshot of this replica in its data directory; None if the replicas do not hold the
-            state.
-    """
-
-    def __init__(
-        self,
-        kv: KVStore,
-        group: ReplicaGroup,
-        clock: Clock,
-        *,
-        settling_s: float = 0.0,
-        cut_snapshot: Callable[[], Awaitable[object]] | None = None,
-    ) -> None:
+    def __init__(self, kv: KVStore, group: ReplicaGroup, clock: Clock) -> None:
         self._kv = kv
-        self._group = group
         self._clock = clock
-        self._settling_s = settling_s
-        self._has_snapshots = cut_snapshot is not None
-        group.serve(CHANNEL, _answer)
-        if cut_snapshot is not None:
-            group.serve(_SNAPSHOT_CHANNEL, _answer_after(cut_snapshot))
+        for channel in _CHANNELS:
+            group.serve(channel, _answer)
 
     async def run(self, fence: api_pb2.Fence) -> None:
         """Move all objects that have old keys, then wait to be cancelled. The leader calls it; every write compares its
@@ -98,11 +70,6 @@ class Relocation:
         # layout stays as it is.
         all_had_moved = bool(layout) and layout[0].value == MOVED
         if not layout:
-            await self._all_read_both()
-            old_keys = [key for kind in _KINDS for key in await self._old_keys(kind)]
-            # In a new cluster, which never ran an earlier release, only the Service of the API has an old key.
-            if self._has_snapshots and not all(key.endswith(b"/default/kubernetes") for key in old_keys):
-                await self._all_cut_snapshots()
             await self._write([put_op(LAYOUT_KEY, MOVING)], fence)
         moved = 0
         closed: list[bytes] = []
@@ -163,55 +130,9 @@ class Relocation:
             raise fenced(fence)
         return answer
 
-    async def _all_read_both(self) -> None:
-        """Wait until every replica has answered for ``settling_s`` that it reads old and new keys."""
-        since_s, told = self._clock.monotonic(), ""
-        while True:
-            status = self._group.status()
-            others = [member.name for member in status.members if member.id != status.member_id]
-            answers = await asyncio.gather(*(self._reads_both(name) for name in others))
-            silent = [name for name, reads_both in zip(others, answers, strict=True) if not reads_both]
-            missing = ", ".join(name or "one that never started" for name in silent)
-            if missing:
-                since_s = self._clock.monotonic()
-            elif self._clock.monotonic() - since_s >= self._settling_s:
-                return
-            if missing != told:
-                log.info("event=relocation_waits replicas=%r", missing)
-                told = missing
-            await self._clock.sleep(_ASK_AGAIN_S)
-
-    async def _all_cut_snapshots(self) -> None:
-        """Ask every replica to save a snapshot.
-
-        Release 0.1.0 refuses a snapshot of a newer format, but not newer log entries. On a log without a snapshot it
-        would start, and treat all moved objects as deleted.
-
-        Raises:
-            StatusError: a replica could not save its snapshot.
-        """
-        names = [member.name for member in self._group.status().members]
-        calls = [self._group.call(name, _SNAPSHOT_CHANNEL, b"", timeout_ms=_SNAPSHOT_TIMEOUT_MS) for name in names]
-        await asyncio.gather(*calls)
-
-    async def _reads_both(self, name: str) -> bool:
-        try:
-            await self._group.call(name, CHANNEL, b"", timeout_ms=_TIMEOUT_MS)
-        except StatusError:  # the replica cannot be reached, or runs an earlier release
-            return False
-        return True
-
 
 async def _answer(_peer: str, _payload: bytes) -> bytes:
     return b""
-
-
-def _answer_after(work: Callable[[], Awaitable[object]]) -> PeerHandler:
-    async def answer(_peer: str, _payload: bytes) -> bytes:
-        await work()
-        return b""
-
-    return answer
 
 
 def _move_op(kind: Kind, kv: KeyValue) -> etcd.RequestOp:

@@ -28,7 +28,7 @@ ALL_KINDS = (*KINDS.values(), NETWORK_POLICIES)
 
 
 class ViewReplica:
-    """A replica with its own caches. Without ``serves_views``, it has only the resource API, as in 0.8.0."""
+    """A replica with its own caches. Without ``serves_views``, it serves only lists and watches."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

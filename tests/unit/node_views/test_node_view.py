@@ -125,16 +125,13 @@ async def expected_rules(rig: ViewRig, name: str) -> str:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_the_rules_of_nodes_are_right_after_random_changes_restarts_and_downgrades(
-    rig: ViewRig, seed: int
-) -> None:
+async def test_the_rules_of_nodes_are_right_after_random_changes_and_restarts(rig: ViewRig, seed: int) -> None:
     rand, views = random.Random(seed), {name: rig.follow(name) for name in ("n0", "n1")}
     for number in range(80):
         await change_something(rig, rand, number)
         if number % 20 == 7:
             for replica in rig.replicas[:: rand.choice((1, -1))][: rand.choice((1, 2))]:
                 await replica.stop()
-                replica.serves_views = rand.random() < 0.6
                 await change_something(rig, rand, rand.randint(100, 10**9))
                 await replica.start()
         for name, view in views.items() if number % 10 == 9 else ():
@@ -290,7 +287,7 @@ async def test_a_busy_replica_of_a_large_cluster_combines_changes_for_longer(
         await cancel(task)
 
 
-async def test_a_node_leaves_its_own_watches_when_the_replicas_are_upgraded(rig: ViewRig) -> None:
+async def test_a_node_leaves_its_own_watches_when_a_replica_serves_its_view(rig: ViewRig) -> None:
     async def restart(*, serves_views: bool) -> None:
         for replica in rig.replicas:
             await replica.stop()
@@ -298,7 +295,9 @@ async def test_a_node_leaves_its_own_watches_when_the_replicas_are_upgraded(rig:
             await replica.start()
 
     await restart(serves_views=False)
-    await pass_marker(rig, view := rig.follow("node"), "before")
+    view = rig.follow("node")
+    view.accept_stale_objects()
+    await pass_marker(rig, view, "before")
     assert view.has_policies_of("any pod, because there is no policy")
     await restart(serves_views=True)
     await eventually(lambda: not view.has_policies_of("a pod that the replica has not named"))

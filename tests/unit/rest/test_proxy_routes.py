@@ -28,9 +28,7 @@ async def front(tmp_path: Path) -> AsyncIterator[Front]:
         yield front
 
 
-async def add_node(
-    front: Front, agent_port: int = 0, ready: str = "True", port: int = 10250, version: str = "v0.5.0"
-) -> None:
+async def add_node(front: Front, agent_port: int = 0, ready: str = "True", port: int = 10250) -> None:
     made = node("n1")
     if agent_port:
         made.metadata.annotations["quarterdeck.dev/http-port"] = str(agent_port)
@@ -39,7 +37,6 @@ async def add_node(
     made.status.conditions.add(type="Ready", status=ready)
     made.status.addresses.add(type="InternalIP", address="127.0.0.1")
     made.status.daemonEndpoints.kubeletEndpoint.Port = port
-    made.status.nodeInfo.kubeletVersion = version
     await front.cluster.update_status(made)
 
 
@@ -55,7 +52,7 @@ async def test_usage_comes_from_the_https_port_of_an_agent(front: Front, target:
     await add_node(front, 80)
     for path in ("/stats/summary", "/metrics/cadvisor", "/metrics/resource"):
         assert await way(front, target, path) == ("https", 10250, True)
-    for path, method in (("/metrics", "GET"), ("/healthz", "GET"), ("/stats/summary", "POST")):
+    for path, method in (("/healthz", "GET"), ("/stats/summary", "POST")):
         assert await way(front, target, path, method) == ("http", 80, False)
 
 
@@ -72,10 +69,9 @@ async def test_a_path_that_an_agent_lacks_is_explained(front: Front) -> None:
         return web.Response(status=404)
 
     await add_node(front, await front.serve(not_found))
-    status, refused = await front.ask(f"{PROXY}/metrics/cadvisor")
+    status, refused = await front.ask(f"{PROXY}/stats/summary")
     assert status == 404
-    assert refused["message"] == "the agent of node n1 (v0.5.0) does not serve /metrics/cadvisor; upgrade the agent"
-    assert "only in a cluster with TLS" in (await front.ask(f"{PROXY}/stats/summary"))[1]["message"]
+    assert "only in a cluster with TLS" in refused["message"]
 
 
 async def test_a_dead_agent_is_named_in_the_error(front: Front) -> None:
@@ -100,6 +96,6 @@ async def test_an_agent_that_does_not_answer_has_a_time_limit(
 
 
 async def test_the_kubelets_usual_port_leads_to_an_agent_at_another_port(front: Front) -> None:
-    await add_node(front, 80, port=7413, version="v0.8.0")
+    await add_node(front, 80, port=7413)
     for path in ("/pods", "/runningpods", "/logs/", "/metrics", "/stats/summary"):
         assert await way(front, "n1:10250", path) == ("https", 7413, True)

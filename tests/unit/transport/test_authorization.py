@@ -64,7 +64,7 @@ def node_may(request: object) -> bool:
 
 
 def test_a_node_reads_what_agents_read_and_writes_its_own_events() -> None:
-    assert node_may(api_pb2.GetRequest(resource="configmaps"))
+    assert node_may(api_pb2.GetRequest(resource="configmaps", for_pod="p"))
     assert node_may(api_pb2.WatchRequest(resource="endpointslices"))
     assert not node_may(api_pb2.GetRequest(resource="secrets"))
     assert not node_may(api_pb2.ListRequest(resource="pods"))

@@ -143,7 +143,7 @@ def test_a_node_may_not_set_finalizers_on_events_or_list_configmaps() -> None:
     holding.metadata.finalizers.append("example.com/never")
     create = api_pb2.CreateRequest(object=api_pb2.Object(event=holding))
     assert "no finalizers" in why_never_for_agent(node("n1"), "POST", create)
-    assert not why_never_for_agent(node("n1"), "GET", api_pb2.GetRequest(resource="configmaps"))
+    assert not why_never_for_agent(node("n1"), "GET", settings("mine"))
     for method, request in (("LIST", api_pb2.ListRequest), ("WATCH", api_pb2.WatchRequest)):
         assert "one by one" in why_never_for_agent(node("n1"), method, request(resource="configmaps"))
 
@@ -195,8 +195,7 @@ def secret(name: str, for_pod: str = "p") -> api_pb2.GetRequest:
     return api_pb2.GetRequest(resource="secrets", namespace="default", name=name, for_pod=for_pod)
 
 
-def settings(name: str, for_pod: str = "") -> api_pb2.GetRequest:
-    """A request for a ConfigMap. Agents of the first release name no pod."""
+def settings(name: str, for_pod: str = "p") -> api_pb2.GetRequest:
     return api_pb2.GetRequest(resource="configmaps", namespace="default", name=name, for_pod=for_pod)
 
 
@@ -206,9 +205,8 @@ def token(account: str, *audiences: str) -> api_pb2.CreateTokenRequest:
     )
 
 
-@pytest.mark.parametrize("for_pod", ["p", ""])
-async def test_a_node_gets_configmaps_of_its_pods(gate: Gate, for_pod: str) -> None:
-    found = await gate.ask(node("n1"), "Get", settings("mine", for_pod))
+async def test_a_node_gets_configmaps_of_its_pods(gate: Gate) -> None:
+    found = await gate.ask(node("n1"), "Get", settings("mine"))
     assert found.message().metadata.name == "mine"
 
 
@@ -244,15 +242,16 @@ async def test_a_node_gets_secrets_and_tokens_of_its_pods(gate: Gate) -> None:
         ("n1", "Get", secret("mine", ""), "a node reads a secret for a pod"),
         ("n1", "Get", secret("mine", "gone"), "there is no such pod"),
         ("n2", "Get", secret("mine"), "the pod is not bound to this node"),
-        ("n1", "Get", settings("other", "p"), "the pod does not name that configmap"),
-        ("n1", "Get", settings("other"), "no pod of this node names it"),
-        ("n2", "Get", settings("mine"), "no pod of this node names it"),
+        ("n1", "Get", settings("other"), "the pod does not name that configmap"),
+        ("n1", "Get", settings("mine", ""), "a node reads a configmap for a pod"),
+        ("n2", "Get", settings("mine"), "the pod is not bound to this node"),
         ("n1", "List", api_pb2.ListRequest(resource="secrets"), "one by one"),
         ("n1", "Get", volume("persistentvolumeclaims", "other"), "the pod does not name that persistentvolumeclaim"),
         ("n1", "Get", volume("persistentvolumes", "pv-other"), "no claim of the pod is bound to that volume"),
         ("n1", "Get", volume("persistentvolumes", "pv-mine", ""), "a node reads a persistentvolume for a pod"),
         ("n2", "Get", volume("persistentvolumes", "pv-mine"), "the pod is not bound to this node"),
         ("n2", "CreateToken", token("robot"), "the pod is not bound to this node"),
+        ("n1", "CreateToken", api_pb2.CreateTokenRequest(service_account="robot"), "a node gets a token for a pod"),
         ("n1", "CreateToken", token("default"), "the pod has another service account"),
         ("n1", "CreateToken", token("robot", "vault"), "no token for that audience"),
     ],

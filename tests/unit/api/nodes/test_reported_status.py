@@ -29,10 +29,3 @@ def test_a_container_that_may_not_restart_stays_terminated(group, statuses, poli
     status = PodStatus(**{statuses: [{"name": "c", "state": {"waiting": {}}}]})
     make_acceptable(status, stored)
     assert getattr(status, statuses)[0].state.HasField("terminated") == stays
-
-
-@pytest.mark.parametrize(("host", "count"), [("192.0.2.7", 1), ("m1.example.com", 0)])
-def test_a_host_name_is_not_listed_as_an_address(host, count):
-    status = PodStatus(hostIP=host, hostIPs=[{"ip": host}], podIP=host, podIPs=[{"ip": host}])
-    make_acceptable(status, Pod())
-    assert (status.hostIP, len(status.hostIPs), len(status.podIPs)) == (host, count, count)

@@ -161,17 +161,9 @@ def test_a_new_leader_does_not_take_a_long_idle_session_for_a_heartbeat(reports:
     assert judge(reports.contact(), 101.0, LifecycleConfig()).health is NodeHealth.ALIVE
 
 
-def test_agents_get_no_slack_while_a_replica_of_an_earlier_release_may_become_the_leader() -> None:
-    reports = Reports()
-    reports.table.report(sessions_pb2.SessionReport(replica="new", knows_slack=True, slack_ms=9_500), 1.0)
-    assert reports.table.allows_slack(1.0)
-    reports.send("old", 2.0)
-    assert [reports.table.allows_slack(now_s) for now_s in (2.0, 61.0, 63.0)] == [False, False, True]
-
-
 def test_the_slack_of_a_replica_that_is_gone_ends() -> None:
     table = SessionTable()
-    table.report(sessions_pb2.SessionReport(replica="gone", knows_slack=True, slack_ms=9_500), 1.0)
+    table.report(sessions_pb2.SessionReport(replica="gone", slack_ms=9_500), 1.0)
     for now_s, slack_s in ((30, 9.5), (90, 0.0)):
-        table.report(sessions_pb2.SessionReport(replica="r1", sequence=now_s, knows_slack=True), now_s)
+        table.report(sessions_pb2.SessionReport(replica="r1", sequence=now_s), now_s)
         assert table.slack_s == slack_s

@@ -609,7 +609,7 @@ async def test_a_session_silent_for_very_long_is_closed(trio: Rig) -> None:
 
 
 async def test_an_agent_without_support_for_projected_volumes_gets_pods_without_them(rig: Rig) -> None:
-    """In this release every pod has a projected volume. While agents are upgraded, pods start on the old agents too."""
+    """Admission gives every pod a projected volume, and users may write agents of their own."""
     await rig.agent("n1").hello()
     await rig.bound_pod("p", "n1")
     (told,) = rig.agents[0].all("assignments")[-1].upserts

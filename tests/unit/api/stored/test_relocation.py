@@ -4,7 +4,7 @@ disappear."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
@@ -282,66 +282,12 @@ async def test_a_deposed_leader_moves_nothing() -> None:
     task.cancel()
 
 
-async def test_nothing_moves_while_a_replica_of_an_earlier_release_runs() -> None:
-    cluster = Cluster()
-    other = Cluster(join=cluster, name="r2")
-    await filled(cluster)
-    work = Relocation(cluster.kv, cluster.raft, cluster.clock)
-    task = asyncio.create_task(work.run(await begin_term(cluster)))
-    for _ in range(3):
-        cluster.clock.advance(1)
-        await settle()
-    assert await keys(cluster) == OLD_KEYS
-    Relocation(other.kv, other.raft, other.clock)  # the replica is replaced by one of a release with relocation
-    cluster.clock.advance(1)
-    await settle()
-    assert await keys(cluster) == NEW_KEYS
-    assert await everything(other) == ALL
-    task.cancel()
-
-
-async def test_every_replica_has_a_new_snapshot_before_anything_moves() -> None:
-    """Regression: release 0.1.0 could start on a log without a new snapshot, and did not find its nodes."""
-    cluster = Cluster()
-    other = Cluster(join=cluster, name="r2")
-    await filled(cluster)
-    cut: dict[str, list[str]] = {}
-
-    def cutting(name: str) -> Callable[[], Awaitable[None]]:
-        async def cut_snapshot() -> None:
-            cut[name] = await keys(cluster)
-
-        return cut_snapshot
-
-    Relocation(other.kv, other.raft, other.clock, cut_snapshot=cutting("r2"))
-    work = Relocation(cluster.kv, cluster.raft, cluster.clock, cut_snapshot=cutting("r1"))
-    await work._run(await begin_term(cluster))
-    assert cut == {"r1": OLD_KEYS, "r2": OLD_KEYS}
-    assert await keys(cluster) == NEW_KEYS
-
-
-async def test_a_new_cluster_moves_without_a_snapshot() -> None:
-    async def cut_snapshot() -> None:
-        raise AssertionError("a snapshot of a new cluster")
-
-    cluster = Cluster()
-    await cluster.kv.put(etcd.PutRequest(key=b"/registry/services/default/kubernetes", value=b"k8s\0"))
-    work = Relocation(cluster.kv, cluster.raft, cluster.clock, cut_snapshot=cut_snapshot)
-    await work._run(await begin_term(cluster))
-    assert await keys(cluster) == ["services/specs/default/kubernetes"]
-
-
-async def test_the_move_waits_for_a_settling_time_if_restarts_cannot_be_detected() -> None:
-    cluster = await filled()
-    work = Relocation(cluster.kv, cluster.raft, cluster.clock, settling_s=3.0)
-    task = asyncio.create_task(work.run(await begin_term(cluster)))
-    for _ in range(3):
-        assert await keys(cluster) == OLD_KEYS
-        await settle()
-        cluster.clock.advance(1)
-    await settle()
-    assert await keys(cluster) == NEW_KEYS
-    task.cancel()
+@pytest.mark.parametrize("channel", ["both-places", "snapshot-before-relocation"])
+async def test_a_replica_answers_what_a_leader_of_0_9_0_asks_before_the_move(channel: str) -> None:
+    leader = Cluster()
+    other = Cluster(join=leader, name="r2")
+    Relocation(other.kv, other.raft, other.clock)
+    assert await leader.raft.call("r2", channel, b"", timeout_ms=700) == b""
 
 
 async def test_a_later_write_to_an_old_key_is_moved_or_left_but_never_listed_twice() -> None:
