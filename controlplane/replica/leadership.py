@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
-from controlplane.api.access.token_algorithm import TokenAlgorithm
+from controlplane.api.access.token_algorithm import confirm_rs256, store_rs256
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.relocation import Relocation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
@@ -15,7 +15,7 @@ from controlplane.base.errors import StatusError
 from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.client.fence import WAITED_OUT
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.replica.backend import Backend, EmbeddedBackend
+from controlplane.replica.backend import Backend
 from controlplane.replica.stand_in import StandIn
 from controlplane.store.kv import KVStore
 
@@ -27,8 +27,6 @@ __all__ = ["LeaderWork", "Manage"]
 log = logging.getLogger("quarterdeck.app")
 
 _BOOTSTRAP_RETRY_S: Final = 0.5
-#: On etcd, a replica of release 0.6 is known only while it runs. It may take this long to restart and register again.
-_SETTLING_S: Final = 30.0
 
 #: Runs the controllers of a manager with the fence of a term, until cancelled.
 Manage = Callable[[api_pb2.Fence], Coroutine[Any, Any, None]]
@@ -50,9 +48,7 @@ class LeaderWork:
         self._api = api
         self._stand_in = stand_in
         self._clock = clock
-        raft = backend.raft if isinstance(backend, EmbeddedBackend) else None
-        settling_s = 0.0 if raft is not None else _SETTLING_S
-        self._token_algorithm = TokenAlgorithm(kv, backend.group, SystemClock(), settling_s=settling_s)
+        confirm_rs256(backend.group)
         self._relocation = Relocation(kv, backend.group, SystemClock())
         #: The term in which this replica leads, according to Raft. None: another replica leads.
         self._led_term: int | None = None
@@ -111,7 +107,6 @@ class LeaderWork:
                     await run_until_first(
                         self._backend.run_leader_tasks(),
                         self._relocation.run(fence),
-                        self._token_algorithm.run(fence),
                         self._manage(fence),
                     )
             finally:
@@ -127,6 +122,7 @@ class LeaderWork:
         creates the missing objects."""
         try:
             await self._api.bootstrap(defaults=self._stand_in is None)
+            await store_rs256(self._api.store)
             await self._api.chain.newcomers.notice_stored()
             if self._stand_in is not None:
                 await self._stand_in.create_first_objects()

@@ -7,6 +7,7 @@ import json
 from typing import Final
 
 from aiohttp import web
+from jwt.algorithms import RSAAlgorithm
 
 from controlplane.api.access.gate import Access
 from controlplane.api.access.token_keys import RS256
@@ -24,7 +25,9 @@ async def answer(access: Access, request: web.Request) -> web.Response:
     await access.check_user(request[REQUEST])
     if request.path.startswith(_KEYS):
         key = await access.tokens.keys.rsa_key()
-        body = json.dumps({"keys": [key.public_jwk()]}).encode()
+        numbers = RSAAlgorithm.to_jwk(key.public_key, as_dict=True)
+        jwk = {"use": "sig", "kty": "RSA", "kid": key.id, "alg": RS256, "n": numbers["n"], "e": numbers["e"]}
+        body = json.dumps({"keys": [jwk]}).encode()
         return web.Response(body=body, headers={"Content-Type": "application/jwk-set+json"})
     return json_response(
         {

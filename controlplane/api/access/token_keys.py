@@ -1,12 +1,13 @@
 """The keys that sign service account tokens. All replicas read them from the store.
 
-Tokens are signed with one RSA key (RS256), whose public part lets other programs verify them. Earlier releases verify
-only HMAC-SHA256 (HS256), so that algorithm signs until every replica supports RS256; see ``token_algorithm``. Each
-period of 30 days has its own HMAC key, which is removed when all its tokens have expired.
+Tokens are signed with one RSA key (RS256), whose public part lets other programs verify them. Releases up to 0.9.0 have
+also signed with HMAC-SHA256 (HS256), with a numbered secret for each period of 30 days. These tokens stay valid.
 
-The first request that needs a key creates it. Deleting the keys below ``/quarterdeck/token-keys/`` invalidates all
-tokens, but a restore brings the keys back. So the store also has their generation (``base.security.revocations``), and
-a replica deletes the keys of a revoked generation before it uses any key.
+The first request that needs the RSA key creates it. Deleting the keys below ``/quarterdeck/token-keys/`` invalidates
+all tokens, but a restore brings the keys back. So the store also has their generation (``base.security.revocations``),
+and a replica deletes the keys of a revoked generation before it uses any key.
+
+PyJWT is imported where it is used, because a replica must not wait for that import before it joins the cluster.
 """
 
 from __future__ import annotations
@@ -14,38 +15,25 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-import hmac
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import padding, rsa
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from controlplane.api.stored.encryption_at_rest import is_sealed
-from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
+from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.errors import Code
-from controlplane.base.rand import Rand
 from controlplane.base.security.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.keyspace import prefix_end
 
-__all__ = [
-    "ALGORITHM_KEY",
-    "LIFE_S_MAX",
-    "RS256",
-    "TOKEN_KEYS",
-    "HmacKey",
-    "RsaKey",
-    "SigningKeys",
-    "base64url",
-    "end_revoked_keys",
-]
+if TYPE_CHECKING:
+    import jwt
 
-#: The algorithm of new tokens. If this key is missing or has another value than RS256, the algorithm is HS256.
-ALGORITHM_KEY: Final = b"/quarterdeck/token-algorithm"
+__all__ = ["LIFE_S_MAX", "RS256", "TOKEN_KEYS", "RsaKey", "SigningKeys", "base64url", "end_revoked_keys"]
+
 RS256: Final = "RS256"
 #: Maximum lifetime of a token that is not in a Secret.
 LIFE_S_MAX: Final = 365 * 86_400
@@ -54,11 +42,12 @@ TOKEN_KEYS: Final = b"/quarterdeck/token-keys/"
 _RSA_KEY: Final = TOKEN_KEYS + b"rsa"
 _GENERATION_KEY: Final = b"/quarterdeck/token-generation"
 _RSA_BITS: Final = 2048
-_HMAC_BYTES: Final = 32
-#: How long an HMAC key signs new tokens, in seconds. The key's name is the number of its period since 1970.
-_PERIOD_S: Final = 30 * 86_400
-#: Number of the HMAC key that is never removed.
-_LASTING: Final = 999_999
+#: PyJWT checks each character in Python, which blocks the event loop. A usual token has about 1,200.
+_TOKEN_CHARS_MAX: Final = 64 * 1024
+#: ``tokens`` checks these claims itself, with the injected clock.
+_UNCHECKED_CLAIMS: Final[jwt.types.Options] = {
+    "verify_aud": False, "verify_exp": False, "verify_iat": False, "verify_nbf": False,
+}  # fmt: skip
 
 
 def base64url(data: bytes) -> str:
@@ -80,23 +69,6 @@ def end_revoked_keys(generation: int) -> etcd.TxnRequest:
     return etcd.TxnRequest(compare=[is_current], failure=ops)
 
 
-@dataclass(frozen=True, slots=True)
-class HmacKey:
-    """A secret for HS256. ``id`` is the number of its period."""
-
-    id: str
-    secret: bytes
-    algorithm = "HS256"
-
-    def sign(self, data: bytes) -> bytes:
-        """Return the signature of the data."""
-        return hmac.digest(self.secret, data, hashlib.sha256)
-
-    def verifies(self, data: bytes, signature: bytes) -> bool:
-        """Return whether this key made the signature."""
-        return hmac.compare_digest(self.sign(data), signature)
-
-
 class RsaKey:
     """A private key for RS256. As in Kubernetes, ``id`` is the hash of the public key.
 
@@ -104,9 +76,9 @@ class RsaKey:
         ApiError: the key is damaged.
     """
 
-    algorithm = RS256
-
     def __init__(self, pem: bytes) -> None:
+        import jwt
+
         try:  # the validation of the primes would block the event loop, and a replica has generated them
             key = serialization.load_pem_private_key(pem, password=None, unsafe_skip_rsa_key_validation=True)
         except TypeError, ValueError:
@@ -115,56 +87,55 @@ class RsaKey:
             text = f"{_RSA_KEY.decode()} in the store is not an RSA key; delete it, and a new one is created"
             raise ApiError(Code.INTERNAL, text)
         self.pem = pem
-        self._private, self._public = key, key.public_key()
-        public = self._public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-        self.id = base64url(hashlib.sha256(public).digest())
+        self.public_key = key.public_key()
+        self._signing = jwt.Key.load(key, RS256)
+        der = self.public_key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+        self.id = base64url(hashlib.sha256(der).digest())
 
-    def sign(self, data: bytes) -> bytes:
-        """Return the signature of the data."""
-        return self._private.sign(data, padding.PKCS1v15(), hashes.SHA256())
+    def sign(self, claims: dict[str, Any]) -> str:
+        """Return a token with these claims."""
+        import jwt
 
-    def verifies(self, data: bytes, signature: bytes) -> bool:
-        """Return whether this key made the signature."""
-        try:
-            self._public.verify(signature, data, padding.PKCS1v15(), hashes.SHA256())
-        except InvalidSignature:
-            return False
-        return True
-
-    def public_jwk(self) -> dict[str, str]:
-        """The public key as a JSON Web Key (RFC 7517)."""
-        numbers = self._public.public_numbers()
-        n, e = (base64url(one.to_bytes((one.bit_length() + 7) // 8, "big")) for one in (numbers.n, numbers.e))
-        return {"use": "sig", "kty": "RSA", "kid": self.id, "alg": RS256, "n": n, "e": e}
+        return jwt.encode(claims, self._signing, headers={"kid": self.id})
 
 
 class SigningKeys:
     """Reads and creates the keys. Every method raises ApiError if the store does not answer."""
 
-    def __init__(self, store: ObjectStore, rand: Rand) -> None:
+    def __init__(self, store: ObjectStore) -> None:
         self._store = store
-        self._rand = rand
         self._parsed: RsaKey | None = None
         self._generating = asyncio.Lock()
         #: Returns the replica's list, which no restore shortens.
         self.revocations: Callable[[], Revocations] = Revocations
 
-    async def for_signing(self, now_s: int, *, lasting: bool) -> HmacKey | RsaKey:
-        """Return the key for a new token. With ``lasting``, it is a key that is never removed."""
-        if await self._read(ALGORITHM_KEY, local=True) == RS256.encode():
-            return await self.rsa_key()
-        return await self._hmac_key(_LASTING if lasting else now_s // _PERIOD_S, now_s)
+    async def verified_claims(self, token: str) -> dict[str, Any] | None:
+        """Return the claims of a token, or None unless one of the keys has signed it."""
+        import jwt
 
-    async def named(self, key_id: str) -> HmacKey | RsaKey | None:
+        # PyJWT accepts padding, but a token must have only one valid form.
+        if len(token) > _TOKEN_CHARS_MAX or not token.isascii() or "=" in token:
+            return None
+        try:
+            header = jwt.get_unverified_header(token)
+            if (key := await self.named(header.get("kid", ""))) is None:
+                return None
+            return jwt.decode(token, key, options=_UNCHECKED_CLAIMS)
+        except jwt.InvalidTokenError:
+            return None
+
+    async def named(self, key_id: str) -> jwt.Key | None:
         """Return the key that the header of a token names, or None if there is none.
 
-        The key determines the algorithm. So a token cannot choose one that its key was not made for.
+        The key is bound to its algorithm. So a token cannot choose one that its key was not made for.
         """
+        import jwt
+
         if key_id.isascii() and key_id.isdigit() and len(key_id) < 10:
             secret = await self._read_key(TOKEN_KEYS + key_id.encode())
-            return None if secret is None else HmacKey(key_id, secret)
+            return jwt.Key.from_secret(secret, "HS256") if secret else None
         key = await self._stored_rsa_key()
-        return key if key is not None and key.id == key_id else None
+        return jwt.Key.load(key.public_key, RS256) if key is not None and key.id == key_id else None
 
     async def rsa_key(self) -> RsaKey:
         """Return the RSA key. Create it if it does not exist."""
@@ -182,16 +153,6 @@ class SigningKeys:
         if self._parsed is None or self._parsed.pem != pem:
             self._parsed = RsaKey(pem)
         return self._parsed
-
-    async def _hmac_key(self, period: int, now_s: int) -> HmacKey:
-        """Return the key of a period. Create it if it does not exist, and then remove the expired keys."""
-        key, oldest = (TOKEN_KEYS + b"%06d" % one for one in (period, (now_s - LIFE_S_MAX) // _PERIOD_S - 2))
-        while (secret := await self._read_key(key)) is None:
-            with kv_errors():
-                expired = (await self._store.kv.range(etcd.RangeRequest(key=TOKEN_KEYS, range_end=oldest))).kvs
-            ops = [put_op(key, self._rand.token(_HMAC_BYTES)), *(delete_op(one.key) for one in expired)]
-            await self._store.commit({key: 0}, ops)  # another replica may be faster
-        return HmacKey(key.removeprefix(TOKEN_KEYS).decode(), secret)
 
     async def _read_key(self, key: bytes) -> bytes | None:
         value = await self._read_unrevoked(key)
@@ -215,9 +176,9 @@ class SigningKeys:
                     return found[0].value if found else None
                 await self._store.kv.txn(end_revoked_keys(generation))
 
-    async def _read(self, key: bytes, *, local: bool = False) -> bytes | None:
+    async def _read(self, key: bytes) -> bytes | None:
         with kv_errors():
-            found = (await self._store.kv.range(etcd.RangeRequest(key=key, serializable=local))).kvs
+            found = (await self._store.kv.range(etcd.RangeRequest(key=key))).kvs
         return found[0].value if found else None
 
 

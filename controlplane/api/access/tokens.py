@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import base64
 import hmac
-import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys, base64url
+from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored.objects import ObjectStore
@@ -62,7 +61,7 @@ class ServiceAccountTokens:
         self._rand = rand
         #: Gets a client's request with the namespace and the name of the account. Raises ApiError to refuse the token.
         self.before_handing_out: Callable[[Request, str, str], Awaitable[None]] | None = None
-        self.keys = SigningKeys(store, rand)
+        self.keys = SigningKeys(store)
         self._accounts, self._secrets = kind_of_resource("serviceaccounts"), kind_of_resource("secrets")
         #: The kinds of the objects that a token can be bound to, by the names of their claims.
         self._holders = {"pod": kind_of_resource("pods"), "node": kind_of_resource("nodes"), "secret": self._secrets}
@@ -108,9 +107,7 @@ class ServiceAccountTokens:
             "nbf": now_s, "exp": now_s + life_s, "jti": new_uuid(self._rand),
             "kubernetes.io": {**holder, **own},
         }  # fmt: skip
-        key = await self.keys.for_signing(now_s, lasting=life_s > LIFE_S_MAX)
-        signed = f"{_packed({'alg': key.algorithm, 'kid': key.id, 'typ': 'JWT'})}.{_packed(claims)}"
-        return f"{signed}.{base64url(key.sign(signed.encode()))}"
+        return (await self.keys.rsa_key()).sign(claims)
 
     async def _bound(self, namespace: str, account: str, bound: Mapping[str, str]) -> dict[str, dict[str, str]]:
         """Return the claims that name the object of a ``boundObjectRef``, and the node of a pod."""
@@ -139,11 +136,7 @@ class ServiceAccountTokens:
         Raises:
             ApiError: the token is invalid or has expired (Unauthorized), or the store does not answer.
         """
-        signed, _, signature = token.rpartition(".")
-        head, _, body = signed.partition(".")
-        key, claims = await self.keys.named(str(_unpacked(head).get("kid"))), _unpacked(body)
-        # Do not trust any claim before the signature is verified.
-        if key is None or not key.verifies(signed.encode(), _decoded(signature)):
+        if (claims := await self.keys.verified_claims(token)) is None:
             raise unauthorized()
         valid_for = set(claims["aud"])
         asked_for = [one for one in audiences or self.audiences if one in valid_for]
@@ -169,39 +162,18 @@ class ServiceAccountTokens:
         return replace(user_named(claims["sub"]), uid=account["uid"], extra=extra), asked_for
 
     def has_own_issuer(self, token: str) -> bool:
-        """Return whether a token names this API as its issuer. This does not verify the signature."""
+        """Return whether a token names this API as its issuer. This does not verify the signature.
+
+        Only the claims are read, so a damaged token of this API is refused, and not ignored like one of another issuer.
+        """
+        part = token.partition(".")[2].partition(".")[0]
         try:
-            return _unpacked(token.partition(".")[2].partition(".")[0]).get("iss") == self.issuer
-        except ApiError:
+            claims = parse_json(base64.urlsafe_b64decode(part + "=="))
+        except ValueError:
             return False
+        return isinstance(claims, dict) and claims.get("iss") == self.issuer
 
     async def _holds(self, namespace: str, name: str, token: str) -> bool:
         """Return whether a Secret contains this token."""
         secret = await self._store.get(self._secrets, namespace, name)
         return secret is not None and hmac.compare_digest(secret.message().data.get("token", b""), token.encode())
-
-
-def _packed(values: Mapping[str, Any]) -> str:
-    return base64url(json.dumps(values, separators=(",", ":")).encode())
-
-
-def _decoded(part: str) -> bytes:
-    """Decode base64url. Raises ApiError (Unauthorized) for any other spelling, so a token has only one valid form."""
-    try:
-        data = base64.urlsafe_b64decode(part + "=" * (-len(part) % 4))
-    except ValueError as error:
-        raise unauthorized() from error
-    if base64url(data) != part:
-        raise unauthorized()
-    return data
-
-
-def _unpacked(part: str) -> dict[str, Any]:
-    """Decode a part of a token. Raises ApiError: Unauthorized."""
-    try:
-        values = parse_json(_decoded(part))
-    except ValueError as error:
-        raise unauthorized() from error
-    if not isinstance(values, dict):
-        raise unauthorized()
-    return values

@@ -15,7 +15,6 @@ from controlplane.api.stored.encryption_at_rest import key_name_of
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.api.stored.storage import ENCRYPTED, prefix_end
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.rand import SeededRand
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.replica.own_keys import OwnKeyEncryption
@@ -48,7 +47,7 @@ def owner(tmp_path):
 
 
 def signing_keys(owner, *keys):
-    return SigningKeys(ObjectStore(EncryptedStore(owner.cluster.kv, owner.encryption(keys))), SeededRand(1))
+    return SigningKeys(ObjectStore(EncryptedStore(owner.cluster.kv, owner.encryption(keys))))
 
 
 async def stored(owner):
@@ -86,7 +85,7 @@ async def test_a_stored_key_gets_the_newest_encryption_that_all_replicas_can_rea
     await owner.cluster.put_raw(KEY, owner.encryption([before]).seal(KEY, b"secret"))
     await update(owner, "key2=b", "key1=a", answer=answer, role=role)
     assert key_name_of((await stored(owner))[KEY]) == after
-    assert (await signing_keys(owner, "key2=b", "key1=a").named("000001")).secret == b"secret"
+    assert (await signing_keys(owner, "key2=b", "key1=a").named("000001")).prepared == b"secret"
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -108,7 +107,7 @@ async def test_rewrites_with_failures_never_undo_a_concurrent_change(owner, seed
         keys = chance.sample(["key1=a", "key2=b", "identity"], 3)
         with suppress(StatusError):
             await update(owner, *keys, answer=chance.choice([Code.OK, Code.UNIMPLEMENTED]), lost=["aesgcm:key1"])
-        assert (await signing_keys(owner, *keys).named("000001")).secret == secrets[-1]
+        assert (await signing_keys(owner, *keys).named("000001")).prepared == secrets[-1]
 
 
 async def test_a_key_that_cannot_be_decrypted_signs_nothing_and_stays_until_it_is_declared_lost(owner):
@@ -116,7 +115,7 @@ async def test_a_key_that_cannot_be_decrypted_signs_nothing_and_stays_until_it_i
     await owner.cluster.put_raw(KEY, value := owner.encryption(["key1=a"]).seal(KEY, b"secret"))
     assert not value.startswith(ENCRYPTED), "0.9.0 would sign with the text of its error, which everybody knows"
     assert f"aesgcm:key1 for {KEY.decode()}" in await owner.refusal("key2=b")
-    for keys in (signing_keys(owner, "key2=b"), SigningKeys(ObjectStore(owner.cluster.kv), SeededRand(1))):
+    for keys in (signing_keys(owner, "key2=b"), SigningKeys(ObjectStore(owner.cluster.kv))):
         with pytest.raises(ApiError, match="cannot be decrypted"):
             await keys.named("000001")
     await update(owner, "key2=b")

@@ -26,6 +26,7 @@ _WAITS = (
     "controlplane.replica.leader_tasks",
     "fsspec",
     "jinja2",
+    "jwt",
     "matplotlib",
     "rich",
     "zoneinfo",
@@ -48,7 +49,7 @@ def test_what_serves_no_write_is_not_imported_before_a_replica_takes_part() -> N
 @pytest.mark.slow
 def test_what_is_imported_later_brings_what_the_loop_then_uses() -> None:
     loaded = _imported_by("from controlplane.replica import leader_tasks")
-    assert {"aiohttp", "controlplane.etcd.gateway", "controlplane.etcd.database"} <= loaded
+    assert {"aiohttp", "controlplane.etcd.gateway", "controlplane.etcd.database", "jwt"} <= loaded
 
 
 async def test_the_later_imports_do_not_wait_for_the_recovery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

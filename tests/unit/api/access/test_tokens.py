@@ -12,7 +12,6 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.api.access.token_keys import ALGORITHM_KEY
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
@@ -32,7 +31,6 @@ from tests.unit.api.access.access_support import PODS, READ_PODS, Gate, RefusedE
 from tests.unit.api.support import Cluster, pod
 
 ROBOT = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot", "namespace": "default"}}
-DAY_S = 86_400
 
 
 @pytest.fixture
@@ -190,22 +188,6 @@ async def test_a_token_that_is_bound_to_an_object_ends_with_it(
     assert await refused(tokens.user_of(token)) == "Unauthorized"
 
 
-async def test_old_tokens_stay_valid_after_a_key_rotation(gate: Gate, tokens: ServiceAccountTokens) -> None:
-    async def keys() -> list[bytes]:
-        keys = etcd.RangeRequest(key=b"/quarterdeck/token-keys/", range_end=b"/quarterdeck/token-keys0")
-        return [one.key for one in (await gate.cluster.kv.range(keys)).kvs]
-
-    old, _ = await tokens.issue("default", "robot", {"expirationSeconds": 365 * DAY_S})
-    (first,) = await keys()
-    gate.cluster.clock.advance(364 * DAY_S)
-    await tokens.issue("default", "robot", {})
-    await tokens.user_of(old)
-    assert len(await keys()) == 2
-    gate.cluster.clock.advance(100 * DAY_S)
-    await tokens.issue("default", "robot", {})
-    assert first not in await keys()
-
-
 async def test_a_token_for_another_audience_is_invalid_for_this_api(tokens: ServiceAccountTokens) -> None:
     token, _ = await tokens.issue("default", "robot", {"audiences": ["vault"]})
     assert await refused(tokens.user_of(token)) == "Unauthorized"
@@ -233,10 +215,8 @@ async def test_a_token_with_padding_or_a_list_as_its_header_is_refused(tokens: S
         assert caught.value.code is Code.UNAUTHENTICATED
 
 
-@pytest.mark.parametrize("algorithm", [b"HS256", b"RS256"])
-async def test_a_restore_revives_no_revoked_signing_key(tokens, algorithm) -> None:
+async def test_a_restore_revives_no_revoked_signing_key(tokens) -> None:
     kv, own = tokens._store.kv, {"key": b"/quarterdeck/token-", "range_end": b"/quarterdeck/token."}
-    await kv.put(etcd.PutRequest(key=ALGORITHM_KEY, value=algorithm))
     for generation in (9, 10):
         stolen, _ = await tokens.issue("default", "robot", {})
         assert await tokens.user_of(stolen)

@@ -88,6 +88,7 @@ async def test_a_secret_holds_a_token_of_its_account_until_that_goes() -> None:
 
 async def test_a_secret_that_comes_before_its_account_is_filled_later() -> None:
     async with replica() as r:
+        await r.cluster.api.access.tokens.keys.rsa_key()  # generating the key takes real time
         assert decoded(await r.client.create(secret("token", "late"))) == {}
         await r.live(0.3)
         await r.client.create(account("late"))
