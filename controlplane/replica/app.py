@@ -123,7 +123,7 @@ if TYPE_CHECKING:
         WebhookCalls,
     )
     from controlplane.rest.audit import AuditRecorder
-    from controlplane.rest.server import KubernetesApi
+    from controlplane.rest.routing import KubernetesApi
 
 log = logging.getLogger("quarterdeck.app")
 

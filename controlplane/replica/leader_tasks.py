@@ -47,7 +47,7 @@ from controlplane.replica.forwarding import Forwarding
 from controlplane.replica.manager_process import ManagerProcess, watch_method
 from controlplane.replica.scrape_targets import ScrapeTargets
 from controlplane.rest.proxy import is_proxied
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.scheduler import metrics  # noqa: F401 - serve these names before the manager process has started
 from controlplane.store.kv import KVStore
 from controlplane.transport.ports.http import ObservabilityServer

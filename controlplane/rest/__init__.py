@@ -3,7 +3,7 @@
 This package only translates. It turns each request into an operation of ``controlplane.api``, and converts the result
 to JSON. That package authorizes the request, and validates and changes objects.
 
-Start with ``server``, which has the routes, and ``objects``, which serves the requests for objects.
+Start with ``routing``, which has the routes, and ``objects``, which serves the requests for objects.
 
 - Requests: ``parameters``, ``options``, ``bodies``, ``deletion``, ``log_options``; their wait for a seat: ``flow``.
 - Answers: ``negotiation``, ``tables``, ``watches``, ``messages``, ``status``; their count: ``request_metrics``.

@@ -12,7 +12,7 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.security.identity import user
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.access.access_support import Gate
 

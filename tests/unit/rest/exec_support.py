@@ -16,7 +16,7 @@ from controlplane.base.errors import Code
 from controlplane.kube.errors import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.support import Cluster, node, pod
 

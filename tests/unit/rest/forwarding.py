@@ -22,7 +22,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.proxy import Proxy
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.access.access_support import Gate
 

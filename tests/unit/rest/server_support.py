@@ -10,7 +10,7 @@ import aiohttp
 from controlplane.api.client_requests import ClientRequests
 from controlplane.base.clock import SystemClock
 from controlplane.pb.etcd.rpc_pb2 import CompactionRequest
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.transport.ports.http import ObservabilityServer
 from tests.unit.api.support import Cluster
 

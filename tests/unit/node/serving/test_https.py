@@ -26,7 +26,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.api_pb2 import UsageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from controlplane.replica.backend import certificate_behind
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.transport.channel import ChannelOptions, new_channel
 from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.tls import Reloader, caller_of, client_context

@@ -33,7 +33,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.qd.cli.main import cli
 from controlplane.qd.terminal.common import Client, CliSettings
 from controlplane.raft.snapshots import encode_snapshot_file
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.store.store import Store
 from controlplane.transport.ports.http import ObservabilityServer
 from tests.fakes.raft import FakeRaft

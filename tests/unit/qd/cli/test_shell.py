@@ -30,7 +30,7 @@ from controlplane.qd.machine import status
 from controlplane.qd.procedures.save_snapshot import save_snapshot
 from controlplane.qd.terminal.cluster_status import gather
 from controlplane.qd.terminal.common import CliSettings
-from controlplane.rest.server import KubernetesApi
+from controlplane.rest.routing import KubernetesApi
 from controlplane.store.store import Store
 from controlplane.transport.ports.http import ObservabilityServer
 from controlplane.transport.server import listen, new_server
