@@ -19,7 +19,6 @@ from controlplane.base.rand import SeededRand
 from controlplane.client import UnavailableError
 from controlplane.cloud.local import LocalProvider
 from controlplane.kube.encoding.messages import as_unstructured
-from controlplane.kube.kinds import info_of
 from controlplane.kube.volumes import SELECTED_NODE
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, OwnerReference
@@ -35,23 +34,7 @@ KEEP, OURS = "cluster-autoscaler.kubernetes.io/scale-down-disabled", "quarterdec
 
 
 class InstantApi(FakeApi):
-    """An API in which a deleted object is gone at once, and a Node's annotations and cordon can be patched."""
-
-    async def patch(self, kind: Any, name: str, patch: Any, **_: Any) -> Any:
-        obj = await self.get(kind, name)
-        if "spec" in patch:
-            obj.spec.unschedulable = bool(patch["spec"]["unschedulable"])
-        for key, value in patch.get("metadata", {}).get("annotations", {}).items():
-            obj.metadata.annotations[key] = value or ""
-            if value is None:
-                del obj.metadata.annotations[key]
-        return self.put(obj)
-
-    async def list(self, kind: Any, **options: Any) -> Any:
-        """List also the kinds that the API serves as unstructured objects."""
-        info = info_of(kind)
-        found = await super().list(info.message, **options)
-        return replace(found, items=[one for one in found.items if getattr(one, "kind", info.kind) == info.kind])
+    """An API in which a deleted object is gone at once."""
 
     async def delete(self, kind: Any, name: str, **_: Any) -> Any:
         await self.get(kind, name)
