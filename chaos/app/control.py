@@ -21,7 +21,7 @@ from chaos.judge.urls import SLOW, url_results
 from chaos.judge.verdict import judge_history
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 
-__all__ = ["connections_of", "find_idle", "find_unreached", "idle_workloads", "play_control", "repeat_control"]
+__all__ = ["connections_of", "find_unreached", "idle_workloads", "play_control", "repeat_control"]
 
 #: The short period includes whole slow requests. The long one measures the rate of errors.
 _SHORT_S, _LONG_S = 3.0, 20.0
@@ -56,11 +56,6 @@ def _failed_narrowly(history: History) -> bool:
         if trial.verdict is Verdict.FAIL
         for one in url_results(history.ops, trial.window).values()
     )
-
-
-async def find_idle(cluster: TestCluster) -> list[str]:
-    """Return only the workloads of ``find_unreached``."""
-    return (await find_unreached(cluster))[0]
 
 
 async def find_unreached(cluster: TestCluster) -> tuple[list[str], list[str]]:

@@ -124,11 +124,9 @@ class PlainResults:
         return [one for one in self.staleness if window.holds(one.window.begin_ns)]
 
     def _is_planned(self, fault: Mapping[str, Any]) -> bool:
-        """Replicas of earlier releases do not send their clients away."""
         if fault.get("fault") not in _RESTARTS:
             return fault.get("fault") in _PLANNED
-        is_earlier = bool((fault.get("params") or {}).get("release"))
-        return not is_earlier and set(fault.get("victims") or ()) <= self._by_cache.keys()
+        return set(fault.get("victims") or ()) <= self._by_cache.keys()
 
     def _silences_agent(self, fault: Mapping[str, Any]) -> bool:
         """Whether a fault lets connections hang in an agent that serves the kubeconfig's address."""

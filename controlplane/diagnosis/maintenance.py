@@ -14,7 +14,7 @@ from controlplane.pb.etcd.rpc_pb2 import RangeResponse
 
 __all__ = ["LOCK_KEY", "LOCK_TTL_S", "MaintenanceKind", "MaintenanceRecord", "MaintenanceState"]
 
-#: Earlier releases lock upgrades with this key. It is also the prefix of the records of unfinished work.
+#: The key of the lock. It is also the prefix of the records of unfinished work.
 LOCK_KEY: Final = b"/quarterdeck/upgrade"
 #: Longer than the cluster is without a leader during an election.
 LOCK_TTL_S: Final = 60
@@ -31,7 +31,7 @@ class MaintenanceKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MaintenanceRecord(JsonRecord):
-    """One run of a maintenance command. In a lock of release 0.7.0, only ``machine`` is set.
+    """One run of a maintenance command.
 
     Attributes:
         subject: the machines that are upgraded, removed or restarted.
@@ -39,8 +39,6 @@ class MaintenanceRecord(JsonRecord):
         options: the options that a later run takes over, as JSON.
         process: see ``local.procfs.own_process``.
         cluster: the cluster's id. A cluster that was created from a snapshot ignores the records in it.
-        machine: the holder, as release 0.7.0 reads it. That release takes over a lock with its own machine's name, so
-            later releases never write a valid name here.
     """
 
     id: str = ""
@@ -55,7 +53,6 @@ class MaintenanceRecord(JsonRecord):
     since_ms: int = 0
     process: str = ""
     cluster: int = 0
-    machine: str = ""
 
     @property
     def key(self) -> bytes:
@@ -80,7 +77,7 @@ class MaintenanceRecord(JsonRecord):
 
     def __str__(self) -> str:
         if not self.id:
-            return f"an earlier release runs an upgrade or a rotation on {self.machine or 'an unknown machine'}"
+            return "an unknown program holds the lock for maintenance"
         return f"{self.owner} began {self.title} at {moment_text(self.since_ms)}, and reached the step: {self.step}"
 
 

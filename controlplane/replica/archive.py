@@ -47,8 +47,7 @@ def describe_archive(config: BackupConfig | None, backups: Backups | None, statu
     if config is None or not config.interval_ms:
         return
     status.data_at_risk.survives = DATA_DIRECTORIES
-    # A replica's own archive does not depend on the leader. `qd upgrade` of release 0.4 would refuse to continue if a
-    # replica reported one while the leader has none.
+    # A replica's own archive does not depend on the leader, so only a shared one is reported.
     status.archives = config.is_shared
     if status.leader != status.name or backups is None or (archiver := backups.archiver) is None:
         return

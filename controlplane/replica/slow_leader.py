@@ -36,8 +36,8 @@ log = logging.getLogger("quarterdeck.raft")
 
 _CHANNEL: Final = "waits"
 _WIRE: Final = struct.Struct("<ddddddd")
-#: Release 0.7 sends only the first four numbers, and release 0.9 the first six.
-_WIRE_BYTES_MIN: Final = 32
+#: Release 0.9.0 sends only the first six numbers.
+_WIRE_BYTES_MIN: Final = 48
 _PERIOD_S: Final = 1.0
 #: The leader compares itself with its followers over this many periods, and must be slow in each of them.
 _PERIODS: Final = 3

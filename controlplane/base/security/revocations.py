@@ -5,7 +5,7 @@ that is accepted for a common name. A renewal keeps its generation, so only an a
 name a valid certificate again.
 
 The list also has the revoked join tokens, and generations for all join tokens and for the keys that sign the tokens of
-service accounts. Their names cannot be those of certificates, and release 0.7.0 passes them on.
+service accounts. Their names cannot be those of certificates.
 
 Invariant: a generation never decreases. So all copies of the list can be merged in any order, and an older copy, such
 as that of a restored snapshot, undoes nothing.

@@ -87,10 +87,7 @@ class MaintenanceLock:
         clock: Clock,
         rand: Rand,
     ) -> None:
-        self.record = replace(
-            record, id=rand.token(8).hex(), since_ms=clock.wall_ms(), step="check the cluster",
-            machine=f"{record.host} (locked for {record.title})",
-        )  # fmt: skip
+        self.record = replace(record, id=rand.token(8).hex(), since_ms=clock.wall_ms(), step="check the cluster")
         self.queue_s = _QUEUE_S
         self.before = MaintenanceState()
         self.is_finished = False

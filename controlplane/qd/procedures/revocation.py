@@ -19,7 +19,6 @@ from controlplane.qd.machine.admin import ClusterAdmin
 from controlplane.qd.machine.cluster import JoinedReplica, has_majority_without, replica_statuses
 from controlplane.qd.machine.newcomer import ask_member, identify
 from controlplane.qd.machine.own_certificates import if_answered
-from controlplane.qd.machine.removal import revoke_absent, revoke_machines
 from controlplane.qd.machine.revoking import SPREAD_S, list_bindings, names_of_machine, revoke_names
 from controlplane.qd.machine.settings import entrance_beside, has_authority_key
 from controlplane.qd.terminal.common import CliSettings, err, fail
@@ -28,9 +27,7 @@ from controlplane.transport.tls import Reloader
 __all__ = [
     "Holder",
     "machine_credentials",
-    "revoke_deleted_nodes",
     "revoke_in_cluster",
-    "revoke_removed",
 ]
 
 
@@ -119,16 +116,3 @@ async def machine_credentials(settings: CliSettings) -> Reloader | None:
     authorities = tls.authorities.decode()
     questions = (identify(entrance_beside(one), authorities, check_address=False) for one in endpoints)
     return tls if any(await asyncio.gather(*map(if_answered, questions))) else None
-
-
-async def revoke_removed(endpoints: Sequence[str], tls: Reloader, machines: Collection[str]) -> None:
-    """Call ``removal.revoke_machines``."""
-    async with ClusterAdmin(endpoints, tls, err.print) as admin:
-        await revoke_machines(admin, machines)
-
-
-async def revoke_deleted_nodes(settings: CliSettings, nodes: Sequence[str]) -> None:
-    """Call ``removal.revoke_absent`` if the cluster has join servers."""
-    if await machine_credentials(settings) is not None:
-        async with settings.admin() as admin:
-            await revoke_absent(admin, nodes)

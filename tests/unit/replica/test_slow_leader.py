@@ -80,7 +80,7 @@ async def test_a_slow_leader_hands_over_to_the_fastest_voter_once(leader: Member
         pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(starved_share=0.5), id="the follower is starved"),
         pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(syncs_per_s=0), id="the follower gets no entries"),
         pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(learner=True), id="a learner"),
-        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(answers=False), id="an earlier release"),
+        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(answers=False), id="no answer"),
     ],
 )
 async def test_a_leader_stays_without_a_clearly_better_successor(leader: MemberSpeed, follower: MemberSpeed) -> None:
@@ -109,5 +109,5 @@ async def test_a_leader_under_a_quota_hands_over_only_to_a_larger_quota(slowness
     assert await successors_of(leader, MemberSpeed(running_share=0.02, step_s=follower_step_s)) == successors
 
 
-async def test_a_follower_of_release_0_7_can_take_over() -> None:
-    assert await successors_of(MemberSpeed(starved_share=0.6), MemberSpeed(answer_bytes=32)) == [1]
+async def test_a_follower_of_release_0_9_can_take_over() -> None:
+    assert await successors_of(MemberSpeed(starved_share=0.6), MemberSpeed(answer_bytes=48)) == [1]

@@ -69,10 +69,10 @@ async def test_a_full_store_allows_a_repair_without_the_lock_but_an_overloaded_o
         await rotation(admin).__aenter__()
 
 
-@pytest.mark.parametrize("value", [b"", b"[]", b"\xff", b'{"machine": 5}'])
+@pytest.mark.parametrize("value", [b"", b"[]", b"\xff", b'{"host": 5}'])
 async def test_an_invalid_value_counts_as_a_held_lock(admin, value):
     await admin.store.put(LOCK_KEY, value)
-    with pytest.raises(LockHeldError, match="an unknown machine"):
+    with pytest.raises(LockHeldError, match="an unknown program"):
         await rotation(admin).check_free()
 
 
