@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,7 +13,6 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from chaos.cluster.target import TargetUrl
 from chaos.workload.urls import UrlUser
 from controlplane.base.clock import SystemClock
-from tests.unit.chaos.workload.test_fresh import HttpServer
 
 
 class Health(health_pb2_grpc.HealthServicer):
@@ -54,7 +54,11 @@ async def test_the_answer_of_the_health_service_decides(service: str, failure: s
         assert await failure_at(port, service) == failure
 
 
-@pytest.mark.parametrize("answer", [None, b"HTTP/1.1 400 Bad Request\r\n\r\n"])
-async def test_a_closed_connection_or_another_protocol_is_not_a_status(answer: bytes | None) -> None:
-    async with HttpServer(answer) as (_, port):
-        assert await failure_at(port) == "no gRPC answer"
+@pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
+async def test_a_closed_connection_or_another_protocol_is_not_a_status(answer: bytes) -> None:
+    def answer_and_close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer)
+        writer.close()
+
+    async with await asyncio.start_server(answer_and_close, "127.0.0.1", 0) as server:
+        assert await failure_at(server.sockets[0].getsockname()[1]) == "no gRPC answer"
