@@ -11,5 +11,5 @@ def shrink_slices(monkeypatch: pytest.MonkeyPatch, *, items: int = 1, large_even
     monkeypatch.setattr("controlplane.raft.engine._APPLY_S", 0.0)
     monkeypatch.setattr("controlplane.store.watch._PIECE_BYTES", 20)
     monkeypatch.setattr("controlplane.store.applied_log._PIECE_BYTES", 16)
-    for module in ("store.keyspace", "store.watch", "external.mirror"):
+    for module in ("store.keyspace", "store.watch", "external_etcd.mirror"):
         monkeypatch.setattr(f"controlplane.{module}.LARGE_EVENTS", large_events)
