@@ -3,7 +3,7 @@ clock, except that ``encoding`` reads its schemas and settings files.
 
 Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and for the state of nodes and pods.
 
-- Values: ``names``, ``labels``, ``selector_text``, ``quantity``, ``cron``, ``job_indexes``, ``conditions``.
+- Values: ``names``, ``labels``, ``selector_text``, ``quantity``, ``cron``, ``regex``, ``job_indexes``, ``conditions``.
 - Rules that all kinds share: ``validation``. Callers and the attributes of their requests: ``users``.
 - Pods and nodes: ``pod_amounts``, ``pod_states``, ``pod_mobility``, ``tolerations``, ``node_kinds``,
   ``node_selection``, ``agent_support``, ``protections``, ``sysctls``, ``pod_moves``.

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
+from controlplane.base.formats.wording import some_of
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS
@@ -124,8 +125,7 @@ def restriction_of_backend(annotations: Mapping[str, str]) -> IngressRestriction
 
 def show_names(names: Sequence[str]) -> str:
     """Return the first names of annotations for a message."""
-    shown, more = ", ".join(names[:_NAMES_SHOWN]), len(names) - _NAMES_SHOWN
-    return f"{shown} and {more} more" if more > 0 else shown
+    return some_of(names, _NAMES_SHOWN)
 
 
 def _restricts(key: str, value: str) -> bool:

@@ -5,8 +5,8 @@ the options. ``impersonation`` reads the headers with which a caller acts as ano
 
 - Roles: ``permissions`` caches roles and bindings, and ``default_roles`` has those of every cluster. ``signers`` has
   the permissions for signers of certificates.
-- Tokens: ``tokens``, ``token_keys`` and ``token_algorithm`` for service accounts, and ``bootstrap_tokens`` for new
-  kubelets.
+- Tokens: ``tokens`` and ``token_keys`` for service accounts, and ``bootstrap_tokens`` for new kubelets.
+  ``token_algorithm`` answers replicas of 0.9.0.
 - Kubelets: ``node_authorizer`` decides which requests they may make, and ``node_restriction`` what they may write.
 - Our agents: ``node_access``, with ``ingress_secrets``, ``node_certificates`` and ``pod_peers``.
 - Extension API servers: ``front_proxy``.

@@ -20,6 +20,7 @@ from controlplane.api.stored import storage, versions
 from controlplane.api.stored.versions import Stored
 from controlplane.base.errors import Code
 from controlplane.base.formats.text import printable
+from controlplane.base.formats.wording import some_of
 from controlplane.kube.errors import ErrorSubject, FieldCause, UnavailableError, UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 
@@ -65,8 +66,7 @@ def incomplete_list(kind: Kind, values: Sequence[UnreadableValue]) -> Unreadable
     """The error for a list that lacks these values. Its code, reason and causes are those of Kubernetes."""
     text = f"cannot list all {kind.qualified}: {values[0].why}"
     if len(values) > 1:
-        more = f" and {len(values) - _NAMED_MAX} more" if len(values) > _NAMED_MAX else ""
-        text += f". Also unreadable: {', '.join(one.place for one in values[1:_NAMED_MAX])}{more}"
+        text += f". Also unreadable: {some_of([one.place for one in values[1:]], _NAMED_MAX - 1)}"
     causes = [FieldCause(one.place, one.why, "UnexpectedServerResponse") for one in values[:_CAUSES_MAX]]
     subject = ErrorSubject(kind.resource, "", kind.group)
     return UnreadableError(Code.INTERNAL, text, reason="StoreReadError", causes=causes, subject=subject)
