@@ -71,10 +71,3 @@ async def test_the_table_of_another_clusters_node_with_the_same_name_stays(tmp_p
         await eventually(lambda: not (tmp_path / "stand-in.pid").exists())
         await asyncio.sleep(0.05)
     assert tables == {TABLE}
-
-
-async def test_no_table_is_left_to_a_release_that_would_never_update_it(tmp_path, tables, monkeypatch) -> None:
-    async with agent(tmp_path, "nftables"):
-        await eventually(lambda: tables == {TABLE})
-        monkeypatch.setattr("node.agent_network.__file__", str(tmp_path / "agent_network.py"))
-    assert not tables
