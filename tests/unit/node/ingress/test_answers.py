@@ -1,11 +1,25 @@
-"""The chunked bodies of backends' answers."""
+"""The heads and the chunked bodies of backends' answers."""
 
 from __future__ import annotations
 
 import pytest
 
 from controlplane.transport.ports.http_forwarding import READ_BYTES
-from node.ingress.answers import HEAD_BYTES_MAX, BadAnswerError, ChunkParser
+from node.ingress.answers import HEAD_BYTES_MAX, BadAnswerError, ChunkParser, HeadParser
+
+
+@pytest.mark.parametrize("line", [b" \r\n", b" A: 1\r\n"])
+def test_the_status_line_cannot_be_folded(line: bytes) -> None:
+    """Regression: a line with only a space ended the head, so the client got the headers as the body."""
+    parser = HeadParser()
+    parser.feed(b"HTTP/1.1 200 OK\r\n")
+    with pytest.raises(BadAnswerError):
+        parser.feed(line)
+
+
+def test_a_second_cr_after_the_status_line_does_not_end_the_head() -> None:
+    with pytest.raises(BadAnswerError):
+        HeadParser().feed(b"HTTP/1.1 200 OK\r\r\n")
 
 
 def parse(parser: ChunkParser, data: bytes, size: int = READ_BYTES) -> bytes:
