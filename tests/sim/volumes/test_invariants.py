@@ -26,29 +26,38 @@ def test_the_invariants_hold(seed):
 class _LongStop(World):
     """The only fault is that a machine with an armed volume stays off for longer than a fail-over takes."""
 
-    def __init__(self, *, is_planned):
+    def __init__(self, stop):
         super().__init__(seed=1)
-        self._is_planned = is_planned
+        self._stop = stop
 
     async def _story(self):
         await self._set_up()
         self.spawn(self._tick())
         await asyncio.sleep(FAILOVER_S)
         armed = [one for one in self.volumes.values() if ARMED in one.metadata.annotations]
-        machine = self.machines[node_of(armed[0])]
-        if self._is_planned:
-            shut_down(self, machine)
-        else:
-            machine.power_off()
+        self._stop(self, self.machines[node_of(armed[0])])
         await asyncio.sleep(3 * FAILOVER_S)
         self._ended.set_result(None)
 
 
-@pytest.mark.parametrize("is_planned", [False, True])
-def test_volumes_fail_over_only_after_an_unplanned_stop(is_planned):
-    world = _LongStop(is_planned=is_planned)
+def _lose_power(_world, machine):
+    machine.power_off()
+
+
+def _cordon_and_power_off(world, machine):
+    node = world.store.edit("Node", machine.name)
+    node.spec.unschedulable = True
+    world.store.put(node)
+    machine.power_off()
+
+
+@pytest.mark.parametrize(
+    ("stop", "fails_over"), [(_lose_power, True), (shut_down, False), (_cordon_and_power_off, False)]
+)
+def test_volumes_fail_over_only_after_an_unplanned_stop(stop, fails_over):
+    world = _LongStop(stop)
     world.run()
-    assert bool(world.checks.switches) is not is_planned
+    assert bool(world.checks.switches) is fails_over
 
 
 async def _finds_nothing(_self):
