@@ -52,7 +52,7 @@ def test_metrics_are_found_behind_constants_and_in_loops() -> None:
     source = """
 PREFIX = "apiserver_"
 LABELS = ("verb",)
-LabeledCounter(f"{PREFIX}requests", "Requests.", (*LABELS, "code"))
+Counter(f"{PREFIX}requests", "Requests.", (*LABELS, "code"))
 for name, text, value in (("etcd_applied", "Entries.", store.applied), ("etcd_known", "Peers.", 2)):
     CounterMetricFamily(name, text, value=value)
 """
