@@ -124,9 +124,11 @@ class PlainResults:
         return [one for one in self.staleness if window.holds(one.window.begin_ns)]
 
     def _is_planned(self, fault: Mapping[str, Any]) -> bool:
+        """A history that 0.9.0 recorded may contain replicas of 0.8.0, which did not send their clients away."""
         if fault.get("fault") not in _RESTARTS:
             return fault.get("fault") in _PLANNED
-        return set(fault.get("victims") or ()) <= self._by_cache.keys()
+        is_earlier = bool((fault.get("params") or {}).get("release"))
+        return not is_earlier and set(fault.get("victims") or ()) <= self._by_cache.keys()
 
     def _silences_agent(self, fault: Mapping[str, Any]) -> bool:
         """Whether a fault lets connections hang in an agent that serves the kubeconfig's address."""
