@@ -211,7 +211,7 @@ async def continue_as(
             raise
         err.print(f"{error}\ncontinuing with the replicas that this machine knows")
         return machine
-    if digest not in ("", machine.cluster_digest):  # the cluster was restored there, and has kept its authority
+    if digest != machine.cluster_digest:  # the cluster was restored there, and has kept its authority
         if machine.replica:
             raise JoinError(f"the cluster at {where} was restored from a snapshot, so it needs new replicas. {advice}")
         files = pki_of(folder).files(identity.node(machine.name))
