@@ -327,13 +327,6 @@ class LocalCluster:
                 raise
         return pid
 
-    def _knows(self, node: str, flag: str) -> bool:
-        """Whether the version of a node's agent has a flag."""
-        if node not in self.sources:
-            return True
-        program = self.sources[node] / "node/__main__.py"
-        return program.is_file() and f'"{flag}"' in program.read_text()
-
     def argv(self, name: str) -> list[str]:
         """Return the command line of a process. Its certificate is created or renewed if necessary.
 
@@ -361,14 +354,13 @@ class LocalCluster:
                 state_dir=self.node_dir(name).resolve(),
                 tls=tls,
                 cri_socket=self.containerd.address if spec.has_images else "",
-                # An agent of another version may not know these flags.
-                images=self.root.resolve() / "images" if name not in self.sources else None,
-                registries=self.root.resolve() / "registries.yaml" if name not in self.sources else None,
-                api_listen=spec.api_address if self._knows(name, "--api-listen") and spec.hosts != "netns" else "",
+                images=self.root.resolve() / "images",
+                registries=self.root.resolve() / "registries.yaml",
+                api_listen=spec.api_address if spec.hosts != "netns" else "",
             )
             # Replicas proxy to the node's address, and Prometheus scrapes 127.0.0.1.
             is_split = split_address(node.listen)[0] != split_address(node.metrics)[0]
-            return [*argv, "--metrics-on-node-address"] if is_split and name not in self.sources else argv
+            return [*argv, "--metrics-on-node-address"] if is_split else argv
         me = self.replica(name)
         tls = self.certificate(identity.member(name), me.client, me.peer, me.metrics, names=spec.api_names)
         return programs.replica_argv(
@@ -377,7 +369,7 @@ class LocalCluster:
             spec,
             data_dir=self.replica_dir(name).resolve(),
             tls=tls,
-            archive="" if spec.store and name in self.sources else self.archive_location,  # 0.6 cannot archive on etcd
+            archive=self.archive_location,
         )
 
     def _environment(self, name: str) -> dict[str, str]:
