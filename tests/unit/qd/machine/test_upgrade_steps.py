@@ -21,7 +21,7 @@ import pytest
 from controlplane.base.errors import ConfigError
 from controlplane.base.processes.process import version
 from controlplane.base.releases import PREVIOUS
-from controlplane.diagnosis.maintenance import LOCK_KEY
+from controlplane.diagnosis.maintenance import LOCK_KEY, MaintenanceRecord
 from controlplane.kube.errors import bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.qd.cli.store_options import access_of
@@ -47,6 +47,8 @@ OLD, NEW = f"{PREVIOUS.number}+{PREVIOUS.code_id}", version()
 
 
 CALLER = UpgradeCaller("qd upgrade", 60, partial(click.echo, err=True), click.echo)
+
+ROTATION_ON_M3 = MaintenanceRecord(id="1", kind="rotation", host="m3")
 
 
 class Run(_Run):
@@ -174,8 +176,8 @@ async def test_a_cluster_on_etcd_gets_a_snapshot_too(tmp_path: Path, monkeypatch
 
 async def test_a_dry_run_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = Run(tmp_path, VirtualClock())
-    await run.admin.store.put(LOCK_KEY, b'{"machine": "m3"}')
-    with pytest.raises(MaintenanceError, match="an upgrade or a rotation on m3"):
+    await run.admin.store.put(LOCK_KEY, ROTATION_ON_M3.encode().encode())
+    with pytest.raises(MaintenanceError, match="@m3 began the rotation"):
         await run.replica_and_agent(dry_run=True)
     assert run.done == []
     assert capsys.readouterr().out.splitlines()[1].startswith("2. save a snapshot")
@@ -183,8 +185,8 @@ async def test_a_dry_run_changes_nothing(tmp_path: Path, capsys: pytest.CaptureF
 
 async def test_another_machines_turn_is_left_to_it(tmp_path: Path) -> None:
     run = Run(tmp_path, VirtualClock())
-    await run.admin.store.put(LOCK_KEY, b'{"machine": "m3"}')
-    with pytest.raises(MaintenanceError, match="an upgrade or a rotation on m3"):
+    await run.admin.store.put(LOCK_KEY, ROTATION_ON_M3.encode().encode())
+    with pytest.raises(MaintenanceError, match="@m3 began the rotation"):
         await run.replica_and_agent(dry_run=False)
     assert run.done == []
 
