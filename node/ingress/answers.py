@@ -21,8 +21,8 @@ __all__ = ["HEAD_BYTES_MAX", "AnswerHead", "BadAnswerError", "ChunkParser", "Hea
 #: The maximum size of all headers of an answer, and of its trailers.
 HEAD_BYTES_MAX: Final = 128 * 1024
 
-#: httptools also accepts RTSP, other versions, statuses below 100, and a second CR as the end of the head.
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] [1-9][^\r]*\r?\n")
+#: httptools also accepts RTSP, other versions, and statuses below 100.
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] [1-9]")
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
 _LENGTH: Final = re.compile(r"[0-9]{1,18}")
 #: With ``close``, httptools reports bytes after the body as an error, and does not parse them as a further answer.
@@ -66,10 +66,12 @@ class HeadParser:
     def feed(self, line: bytes) -> AnswerHead | None:
         """Parse a line with its line break. Return the head after its last line. Raises BadAnswerError."""
         self._lines += 1
-        if self._lines == 1 and not _STATUS_LINE.fullmatch(line):
+        if self._lines == 1 and not _STATUS_LINE.match(line):
             raise BadAnswerError("the answer does not begin with a status line of HTTP/1")
         if self._lines == 2 and line.startswith(b" "):  # httptools would skip the space, and might end the head
             raise BadAnswerError("the first header begins with a space")
+        if _CONTROL.search(line.removesuffix(b"\n").removesuffix(b"\r")):  # httptools may take a CR as a line break
+            raise BadAnswerError("the head of the answer has a control character")
         self._size += len(line)
         if self._size > HEAD_BYTES_MAX:
             raise BadAnswerError(f"the headers have more than {HEAD_BYTES_MAX} bytes")
@@ -174,6 +176,4 @@ def _headers_of(fields: list[tuple[bytes, bytes]]) -> CIMultiDict[str]:
 
 
 def _text_of(data: bytes) -> str:
-    if _CONTROL.search(data):
-        raise BadAnswerError("the answer has a control character outside its body")
     return data.decode(errors="surrogateescape")

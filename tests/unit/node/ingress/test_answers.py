@@ -17,9 +17,12 @@ def test_the_status_line_cannot_be_folded(line: bytes) -> None:
         parser.feed(line)
 
 
-def test_a_second_cr_after_the_status_line_does_not_end_the_head() -> None:
+def test_a_lone_cr_does_not_begin_a_further_header() -> None:
+    """Regression: a value that began with a CR could add a Content-Length."""
+    parser = HeadParser()
+    parser.feed(b"HTTP/1.1 200 OK\r\n")
     with pytest.raises(BadAnswerError):
-        HeadParser().feed(b"HTTP/1.1 200 OK\r\r\n")
+        parser.feed(b"A: \rContent-Length: 2\r\n")
 
 
 def parse(parser: ChunkParser, data: bytes, size: int = READ_BYTES) -> bytes:
@@ -48,6 +51,7 @@ def test_the_framing_of_many_small_chunks_does_not_count_as_trailers() -> None:
         pytest.param(b"1;" + b"a" * HEAD_BYTES_MAX, id="endless extension"),
         pytest.param(b"0\r\nA: " + b"a" * HEAD_BYTES_MAX, id="endless trailer"),
         pytest.param(b"1\r\na\r\n0\r\nA: " + b"a" * HEAD_BYTES_MAX + b"\r\n\r\n", id="long trailer after content"),
+        pytest.param(b"0\r\nA: \rB: 1\r\n\r\n", id="lone CR in a trailer"),
         pytest.param(b"0\r\nA: \x01\r\n\r\n", id="control character in a trailer"),
     ],
 )
