@@ -10,11 +10,11 @@ from tests.tidy.sources import ROOT, modules, parsed
 SOURCES = ("controlplane", "node", "chaos", "tools")
 #: Files without long tests, and the packages whose work they check on a real cluster.
 ON_REAL_CLUSTERS = {
-    "e2e/test_endpoints.py": "base etcd server",
+    "e2e/test_endpoints.py": "base etcd replica",
     "e2e/test_kubectl.py": "api controllers kube manager rest scheduler",
-    "e2e/test_local.py": "cli diagnosis local",
-    "e2e/test_machines.py": "machine network views",
-    "e2e/test_old_access.py": "holes",
+    "e2e/test_local.py": "qd cli diagnosis local local_cluster procedures terminal",
+    "e2e/test_machines.py": "machine network node_views",
+    "e2e/test_old_access.py": "old_access",
     "e2e/test_owner_commands.py": "console doctor forecast rebalance",
     "e2e/test_pods.py": "node",
     "e2e/test_promises.py": "chaos cloud recovery",
@@ -22,7 +22,7 @@ ON_REAL_CLUSTERS = {
     "e2e/test_tls.py": "transport",
     "integration/test_crash_points.py": "raft store",
     "integration/test_envtest_reference.py": "envtest",
-    "integration/test_etcd_mirror.py": "external",
+    "integration/test_etcd_mirror.py": "external_etcd",
     "integration/test_macos.py": "quarterdeck testing",
 }
 
@@ -33,7 +33,8 @@ def test_every_package_has_a_map() -> None:
 
 
 def test_every_package_has_a_test_against_a_real_cluster_in_ci() -> None:
-    packages = {path.parent.name for path in ROOT.glob("controlplane/*/__init__.py")} | {"node", "chaos", "quarterdeck"}
+    maps = [*ROOT.glob("controlplane/*/__init__.py"), *ROOT.glob("controlplane/qd/*/__init__.py")]
+    packages = {path.parent.name for path in maps} | {"node", "chaos", "quarterdeck"}
     assert {name for names in ON_REAL_CLUSTERS.values() for name in names.split()} == packages
     assert [file for file in ON_REAL_CLUSTERS if "mark." + "long" in (ROOT / "tests" / file).read_text()] == []
 
