@@ -794,12 +794,12 @@ class Replica:
             raise StoppedError("the replica is not running")
         return self._snapshots.file()
 
-    async def cut_snapshot(self, *, keep_tail: bool = False) -> SnapshotCut:
+    async def cut_snapshot(self) -> SnapshotCut:
         if self._snapshots is None or self._stopping:
             raise StoppedError("the replica is not running")
         if self._the_core().engine.applied_index == 0:
             raise StatusError(Code.UNAVAILABLE, "no entry has been applied yet, so no snapshot can be created")
-        asked = self._snapshots.ask(keep_tail=keep_tail)
+        asked = self._snapshots.ask()
         self.kick()
         return await asked
 

@@ -117,7 +117,6 @@ class SnapshotTransfer:
         self._cutting = False
         #: Callers that want a snapshot now, regardless of the log's length.
         self.asked: list[asyncio.Future[SnapshotCut]] = []
-        self._is_asked_to_drop_log = False
         self._retry_at = 0.0
         #: Whether clients were quiet at the last check, the time of that check, and the log's size then.
         self._quiet = False
@@ -161,12 +160,10 @@ class SnapshotTransfer:
 
     # -- cutting -----------------------------------------------------------------------------------------------
 
-    def ask(self, *, keep_tail: bool = False) -> asyncio.Future[SnapshotCut]:
+    def ask(self) -> asyncio.Future[SnapshotCut]:
         """Request a snapshot, which is cut as soon as no other one is being cut, whether it is due or not. The log that
-        it covers is dropped completely, unless ``keep_tail`` keeps its usual tail for followers and the archive. The
-        future resolves when both are done. It fails with StorageError if the disk fails, or with StoppedError after
-        :meth:`abandon`."""
-        self._is_asked_to_drop_log |= not keep_tail
+        it covers is dropped completely. The future resolves when both are done. It fails with StorageError if the disk
+        fails, or with StoppedError after :meth:`abandon`."""
         asked: asyncio.Future[SnapshotCut] = asyncio.get_running_loop().create_future()
         self.asked.append(asked)
         return asked
@@ -183,10 +180,9 @@ class SnapshotTransfer:
         """
         self._cutting = True
         asked, self.asked = self.asked, []
-        drops_log, self._is_asked_to_drop_log = self._is_asked_to_drop_log, False
-        return self._cut(asked, keep_tail=not drops_log)
+        return self._cut(asked)
 
-    async def _cut(self, asked: Sequence[asyncio.Future[SnapshotCut]], *, keep_tail: bool) -> None:
+    async def _cut(self, asked: Sequence[asyncio.Future[SnapshotCut]]) -> None:
         try:
             ref, revision = await self._save()
         except StorageError as error:
@@ -202,7 +198,7 @@ class SnapshotTransfer:
         if self._newest is None or ref > self._newest:
             self._newest = ref
         _log.info("snapshot saved index=%d term=%d asked=%s", ref.index, ref.term, bool(asked))
-        self._compact_memory(keep_tail=keep_tail)
+        self._compact_memory(keep_tail=not asked)
         await self._prune()
         for wish in asked:
             if not wish.done():

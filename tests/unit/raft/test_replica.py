@@ -209,16 +209,6 @@ async def test_a_snapshot_on_demand_compacts_the_log_so_an_absent_follower_gets_
     assert cluster.machines["r3"].state_hash == cluster.machines["r1"].state_hash
 
 
-async def test_a_snapshot_on_demand_can_keep_the_tail_of_the_log_for_the_archive(cluster: Cluster) -> None:
-    """Regression: the snapshot before the relocation of a new cluster's keys left a gap in the archive."""
-    await cluster.until(cluster.leader)
-    for n in range(3):
-        await cluster.put("r1", f"s{n}".encode())
-    replica = cluster.replicas["r1"]
-    cut = await replica.cut_snapshot(keep_tail=True)
-    assert replica.tail(cut.index - 1, entries_max=1, bytes_max=1_000) is not None
-
-
 async def test_a_snapshot_on_demand_fails_on_a_failing_disk_and_the_log_is_kept(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

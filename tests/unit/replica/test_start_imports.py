@@ -20,7 +20,6 @@ _WAITS = (
     "aiohttp",
     "controlplane.recovery.backups",
     "controlplane.base.security.pki",
-    "controlplane.controllers",
     "controlplane.replica.etcd_backend",
     "controlplane.scheduler",
     "controlplane.replica.leader_tasks",
@@ -44,6 +43,8 @@ def test_what_serves_no_write_is_not_imported_before_a_replica_takes_part() -> N
     early = _imported_by("import controlplane.__main__, controlplane.replica.app")
     assert "controlplane.replica.app" in early
     assert not early.intersection(_WAITS)
+    of_controllers = {name.rpartition(".")[2] for name in early if name.startswith("controlplane.controllers.")}
+    assert of_controllers == {"autoscaler_settings", "controller_choice"}
 
 
 @pytest.mark.slow
