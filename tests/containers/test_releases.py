@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,7 +21,7 @@ pytestmark = pytest.mark.timeout(600)  # each agent of the release compiles its 
 WITHOUT_PID_NAMESPACES = "29af1ac1"
 #: An agent that lives for one step. It starts a container if it has a name, and runs a command in each container.
 AGENT = """
-import asyncio, json, sys
+import asyncio, json, shutil, sys
 from pathlib import Path
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
@@ -51,6 +50,8 @@ async def step(folder, name):
     print(json.dumps(seen))
     await runtime.close()
 
+for upgrade in sys.argv[3:]:  # as pip does, after the agent has loaded its modules
+    shutil.copytree(Path(upgrade, "node"), "node", dirs_exist_ok=True)
 asyncio.run(step(Path(sys.argv[1]), sys.argv[2]))
 """
 
@@ -74,9 +75,11 @@ def released_source(commit: str, folder: Path) -> Path:
     return folder / commit
 
 
-def agent(source: Path, folder: Path, start: str = "") -> dict[str, list[object]]:
-    """Run the agent of a source tree. Return the PID of each container and the result of a command in it."""
-    return dict(json.loads(subprocess.check_output([sys.executable, "-c", AGENT, folder, start], cwd=source)))
+def agent(source: Path, folder: Path, start: str = "", *, upgrade: Path | None = None) -> dict[str, list[object]]:
+    """Run the agent of a source tree, whose files are then replaced by those of ``upgrade``. Return the PID of each
+    container and the result of a command in it."""
+    command = [sys.executable, "-c", AGENT, folder, start, *([upgrade] if upgrade else [])]
+    return dict(json.loads(subprocess.check_output(command, cwd=source)))
 
 
 def namespace(pid: object, name: str) -> str:
@@ -96,6 +99,4 @@ def test_containers_are_adopted_in_an_upgrade_and_on_the_way_back(folder: Path) 
 @pytest.mark.long
 def test_the_released_agent_can_use_the_new_helper_until_it_restarts(folder: Path) -> None:
     released = released_source(PREVIOUS.commit, folder)
-    shutil.copytree(REPOSITORY / "node/runtime/helper", released / "node/runtime/helper", dirs_exist_ok=True)
-    shutil.copy(REPOSITORY / "node/runtime/mount_helper.py", released / "node/runtime")
-    assert agent(released, folder, "main")["main"][1] == "root"
+    assert agent(released, folder, "main", upgrade=REPOSITORY)["main"][1] == "root"
