@@ -31,6 +31,8 @@ from controlplane.raft.types import Member, RaftRole
 
 #: How long a leader tries to tell a removed member of its removal.
 _LEAVING_S: Final = 30.0
+#: A link that is silent for longer has been closed, so it delivers no old messages.
+_DELAY_S_MAX: Final = 4.0
 
 
 class OtherMembers:
@@ -169,7 +171,7 @@ class LeaderWatch:
         self.heard = term, leader
         self._heard_at = now
         silence_s = now - self._last_message_s
-        if silence_s > self._grace_s and silence_s > self._timeouts.leader_silence_s(now):
+        if self._grace_s < silence_s < _DELAY_S_MAX and silence_s > self._timeouts.leader_silence_s(now):
             self._contact_began_s = now
         self._last_message_s = now
         if now - self._contact_began_s > self._grace_s:

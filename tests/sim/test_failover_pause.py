@@ -76,3 +76,15 @@ def test_late_messages_of_a_deposed_leader_do_not_shorten_the_pause() -> None:
         stage.split([old], stage.others(old))
         write_at(stage, stage.others(old)[0])
         assert stage.leader(but=old).replica.failover.pause_s == pytest.approx(stage.now - began_s, abs=_TOLERANCE_S)
+
+
+def test_the_long_absence_of_the_next_leader_is_no_pause() -> None:
+    with Stage() as stage:
+        old = stage.leader()
+        absent, other = stage.others(old)
+        stage.split([absent], [old, other])
+        stage.run(20)
+        stage.heal()
+        stage.until(lambda: absent.replica.status().leader == old.name)
+        stage.run(0.02)
+        assert absent.replica.core.engine.leader_worked_s > stage.now - 1
