@@ -71,7 +71,7 @@ def why_too_old(who: str, build: str) -> str:
 
 
 def has_holes(build: str) -> bool:
-    """Whether this is the build of 0.9.0, the last release with the security holes of the package ``holes``."""
+    """Whether this is the build of 0.9.0, the last release with the security holes of ``qd.old_access``."""
     return any(one.number == "0.9.0" and build.endswith(one.code_id) for one in RELEASES)
 
 

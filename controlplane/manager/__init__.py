@@ -6,5 +6,5 @@
 - ``watchdog`` notices that the manager does no work.
 - ``remote`` has the calls to the replica that the resource API lacks; ``alone`` runs a manager without a replica.
 
-The replica's side is in ``server``: ``appointment``, ``manager_process``, ``manager_link`` and ``changes``.
+The replica's side is in ``replica``: ``appointment``, ``manager_process``, ``manager_link`` and ``changes``.
 """

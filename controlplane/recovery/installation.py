@@ -107,11 +107,11 @@ def with_installation(state: SnapshotState, installation: Installation) -> Snaps
     return state._replace(auth=installation.auth)
 
 
-def count_restore(state: SnapshotState) -> None:
+def count_restore(state: SnapshotState, *, is_recovery: bool = False) -> None:
     """Raise the count of restores in a loaded state, after it has got its installation."""
     keyspace = state.keyspace
     revision = keyspace.revision
-    record = Restores(restores_in(keyspace).number + 1, revision + RESTORE_REVISIONS)
+    record = Restores(restores_in(keyspace).number + 1, revision + RESTORE_REVISIONS, is_recovery)
     if keyspace.get(RESTORES_KEY) is not None and (lease := state.leases.get(keyspace.unload_key(RESTORES_KEY).lease)):
         lease.detach(RESTORES_KEY)
     kv = KeyValue(key=RESTORES_KEY, value=record.encode(), version=1, create_revision=revision, mod_revision=revision)

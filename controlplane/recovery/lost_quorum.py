@@ -291,12 +291,12 @@ def _rewrite(disk: RealDisk, chosen: Survivor, decided: RecoveryPlan, clock: Clo
     term = chosen.current_term + TERM_BUMP
     state: Iterable[bytes] = store.snapshot()
     if not decided.nothing_acknowledged_is_lost:
-        # The jump takes the place of a log entry. So the archive begins anew, and no replay leads across the jump.
+        # Skip one log index, so that the archive cannot continue across the jump of the revision.
         header.index += 1
         header.term = term
         header.revision += RESTORE_REVISIONS
         loaded = load(state)
-        count_restore(loaded)
+        count_restore(loaded, is_recovery=True)
         state = restored_state(loaded, revision_bump=RESTORE_REVISIONS, applied_index=header.index)
     workspace = chosen.data_dir / WORKSPACE
     stamp = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC).strftime("%Y%m%dT%H%M%S.%fZ")

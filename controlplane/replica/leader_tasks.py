@@ -121,7 +121,7 @@ def leader_controllers(
         client,
         caches,
         (
-            lambda env: NodeLifecycle(env, sessions, lifecycle, leases),
+            lambda env: NodeLifecycle(env, sessions, lifecycle, leases, kv),
             lambda env: KubeletLifecycle(env, sessions, leases),
             lambda env: LeaseRenewal(env, sessions, leases, lifecycle),
             lambda env: NodeIpam(env, PodCIDRs(kv, cluster_cidr)),

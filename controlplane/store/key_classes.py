@@ -89,7 +89,7 @@ ALLOWS_UNREADABLE: Final = b"allow-unreadable"
 
 #: Without this key, a replica of 0.9.0 or earlier allows users everything. These releases set it to 1.
 ROLES_KEY: Final = b"/quarterdeck/roles"
-#: Its value once a later release has led, so that the state relies on no security hole; see ``holes``.
+#: Its value once a later release has led, so that the state relies on no security hole; see ``qd.old_access``.
 HOLES_CLOSED: Final = b"2"
 
 STORED_FACTS: Final = (

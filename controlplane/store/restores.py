@@ -16,18 +16,20 @@ from controlplane.store.wire import kv_bytes
 RESTORES_KEY: Final = b"/quarterdeck/restores"
 #: The beginning of every reason that names a restore. Clients compare it, so never change it.
 RESTORED_TEXT: Final = "quarterdeck: the store was restored"
-_VALUE: Final = re.compile(rb'\{"count": (\d{1,18}), "revision": (\d{1,18})\b')
+_VALUE: Final = re.compile(rb'\{"count": (\d{1,18}), "revision": (\d{1,18})\b(, "recovery": true)?')
 
 
 class Restores(NamedTuple):
     """The ``number`` of restores so far. All revisions before the last restore are below ``revision``, and no later one
-    is."""
+    is. ``is_recovery``: the last restore was ``qd recover``, so the replica has kept its address."""
 
     number: int = 0
     revision: int = 0
+    is_recovery: bool = False
 
     def encode(self) -> bytes:
-        return b'{"count": %d, "revision": %d}' % (self.number, self.revision)
+        recovery = b', "recovery": true' if self.is_recovery else b""
+        return b'{"count": %d, "revision": %d%s}' % (self.number, self.revision, recovery)
 
     def reason_after(self, revision: int) -> str:
         """Describe the last restore if it came after this revision. Otherwise return an empty text."""
@@ -39,7 +41,7 @@ class Restores(NamedTuple):
 def decode_restores(kv: KeyValue | None) -> Restores:
     """Read the record. If an administrator has deleted or overwritten the key, the count begins again."""
     found = None if kv is None else _VALUE.match(kv.value)
-    return Restores() if found is None else Restores(int(found[1]), int(found[2]))
+    return Restores() if found is None else Restores(int(found[1]), int(found[2]), bool(found[3]))
 
 
 def restores_in(keyspace: Keyspace) -> Restores:

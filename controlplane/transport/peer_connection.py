@@ -180,8 +180,7 @@ class PeerConnection:
         self.frame_bytes_max = _HELLO_BYTES_MAX
         self.heard_at = 0.0
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        #: Count the bytes of frames. The owner replaces them with a peer's series after the handshake.
-        #: The series for this connection, once its handshake has named the peer.
+        #: Count the bytes of frames, once the handshake has named the peer.
         self.sent_bytes: Counter | None = None
         self.received_bytes: Counter | None = None
         #: Size of the frame that is being processed.

@@ -33,7 +33,8 @@ PUBLIC_MODULES = re.compile(
     r"""aiobotocore\.session | aiohttp\.(abc|web) | botocore\.(config|exceptions)
     | click\.(core|shell_completion) | cryptography\.(exceptions|x509|hazmat\.primitives).* | fsspec\.core
     | google\.(protobuf(?!\.internal)|rpc).* | grpc_health\.v1 | grpc_reflection\.v1alpha | hpack\.exceptions
-    | nacl\.(exceptions|secret) | prometheus_client\.(core|registry) | rich\.(console|filesize|live|progress|table|text)
+    | jwt\.algorithms | nacl\.(exceptions|secret) | prometheus_client\.(core|registry)
+    | rich\.(console|filesize|live|progress|table|text)
     """,
     re.VERBOSE,
 )

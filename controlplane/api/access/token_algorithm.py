@@ -1,7 +1,7 @@
 """Tells replicas of 0.9.0 to sign service account tokens with RS256, as this release always does.
 
-They sign with HS256 unless a key in the store says otherwise. Their leader deletes that key if a replica does not serve
-the channel for RS256.
+Replicas of 0.9.0 sign with HS256 unless a key in the store says otherwise. Their leader deletes that key if a replica
+does not serve the channel for RS256.
 """
 
 from __future__ import annotations

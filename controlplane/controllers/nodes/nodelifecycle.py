@@ -20,6 +20,7 @@ from typing import Final
 
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
+from controlplane.api.stored.objects import kv_errors
 from controlplane.base.clock import until_tick_s
 from controlplane.base.loop.cooperative import Parts, run_cooperatively
 from controlplane.base.timing.rate import TokenBucket
@@ -49,8 +50,11 @@ from controlplane.controllers.nodes.pod_readiness import mark_unreachable
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, node_is_simulated, queue_key
 from controlplane.kube.pod_mobility import with_lost_mark
+from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
+from controlplane.store.kv import KVStore
+from controlplane.store.restores import RESTORES_KEY, decode_restores
 
 __all__ = ["NodeLifecycle"]
 
@@ -84,10 +88,12 @@ class NodeLifecycle(Controller):
         table: SessionTable,
         config: LifecycleConfig | None = None,
         leases: NodeLeases | None = None,
+        kv: KVStore | None = None,
     ) -> None:
         super().__init__(env)
         self._table = table
         self._leases = leases
+        self._kv = kv
         self._config = config or LifecycleConfig()
         self._nodes = env.caches.of(Node)
         self._pods = env.caches.of(Pod)
@@ -151,9 +157,18 @@ class NodeLifecycle(Controller):
         agents may lack the new addresses."""
         revision = int((await self.env.client.list(Node, limit=1, may_omit=True)).resource_version)
         # If the cluster was restored in place while this replica led it, the replicas have kept their addresses.
-        self._moved = not 0 < self._revision <= revision - self._config.restore_revisions
+        is_in_place = 0 < self._revision <= revision - self._config.restore_revisions
+        self._moved = not (is_in_place or await self._was_recovered())
         self._revision = revision
         self._begun = True
+
+    async def _was_recovered(self) -> bool:
+        """Whether the last restore was ``qd recover``, whose survivor the agents know."""
+        if self._kv is None:
+            return False
+        with kv_errors():
+            found = (await self._kv.range(RangeRequest(key=RESTORES_KEY, serializable=True))).kvs
+        return decode_restores(found[0] if found else None).is_recovery
 
     async def reconcile(self, key: str) -> float | None:
         if not self._begun:

@@ -305,7 +305,7 @@ def test_a_recovery_that_may_lose_writes_is_a_restore(tmp_path: Path) -> None:
     before = store_in(path).revision
     recover(plan([inspect(path)]), clock=ManualClock())
     store = store_in(path)
-    assert store.restores == (1, before + RESTORE_REVISIONS)
+    assert store.restores == (1, before + RESTORE_REVISIONS, True)
     assert store.revision == store.compact_revision == before + RESTORE_REVISIONS
 
 

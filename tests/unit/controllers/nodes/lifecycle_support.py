@@ -46,7 +46,7 @@ class Ship:
             caches = SharedInformers(replica.client, clock=rig.clock, rand=SeededRand(f"caches {replica.raft.name}"))
             add_indexes(caches)
             env = Environment(client, caches, self.events, rig.clock, SeededRand(f"env {replica.raft.name}"))
-            self.lifecycles.append(NodeLifecycle(env, replica.sessions.table, config))
+            self.lifecycles.append(NodeLifecycle(env, replica.sessions.table, config, kv=replica.kv))
             self.tasks.append(asyncio.create_task(caches.run()))
 
     async def agents(self, count: int) -> list[Agent]:

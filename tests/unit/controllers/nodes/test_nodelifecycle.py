@@ -21,8 +21,10 @@ from controlplane.controllers.nodes.tainteviction import TaintEviction
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import BAD_DISK
 from controlplane.kube.pod_mobility import lost_mark
+from controlplane.pb.etcd.rpc_pb2 import PutRequest
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.store.restores import RESTORES_KEY, Restores
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, DEAD, RECOVERED, SUSPECT, Ship, ship
 from tests.waiting import settle
@@ -421,6 +423,17 @@ async def test_a_node_that_died_with_the_lost_control_plane_is_replaced_in_the_e
         await dead.hang_up()
         await restored(s)
         await s.pass_time(62.0, *living)
+        assert await s.pods() == set()
+
+
+async def test_after_the_recovery_of_a_survivor_the_pods_of_a_lost_node_are_replaced_at_once() -> None:
+    async with ship(config=RESTORED) as s:
+        dead, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await dead.hang_up()
+        await s.rig.replicas[0].kv.put(PutRequest(key=RESTORES_KEY, value=Restores(1, 50, is_recovery=True).encode()))
+        await restored(s)
+        await s.pass_time(20.0, *living)
         assert await s.pods() == set()
 
 
