@@ -254,7 +254,7 @@ test-native: setup-dev native ## Test the compiled modules
 	@$(PYTEST) $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
 	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py base/test_gaps.py kube/test_quantity.py) \
 	  $(addprefix tests/unit/api/stored/,test_byte_limited_cache.py test_versions.py) \
-	  $(addprefix tests/unit/rest/,test_deletion.py test_flow.py test_parameters.py) \
+	  $(addprefix tests/unit/rest/,test_deletion.py test_flow.py test_request_parsing.py) \
 	  tests/integration/test_histories_under_faults.py
 
 test-promises: setup-dev ## Run the README's four experiments; needs an idle machine (root)

@@ -65,14 +65,10 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
-from controlplane.qd.local_cluster.prometheus import find_program
-from controlplane.qd.local_cluster.spec import HOSTS, STORE_VARIABLE, STORES
-from controlplane.qd.procedures.bring_up import bring_up
-from controlplane.qd.terminal.candidates import SuggestedText
-from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
-from controlplane.qd.terminal.example_files import ExampleFile
-from controlplane.qd.terminal.options import (
+from controlplane.qd.cli_common.candidates import SuggestedText
+from controlplane.qd.cli_common.common import CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.qd.cli_common.example_files import ExampleFile
+from controlplane.qd.cli_common.options import (
     Seconds,
     offer_namespaces,
     output_option,
@@ -80,7 +76,11 @@ from controlplane.qd.terminal.options import (
     print_report,
     text_as_progress,
 )
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.tables import table
+from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
+from controlplane.qd.local_cluster.prometheus import find_program
+from controlplane.qd.local_cluster.spec import HOSTS, STORE_VARIABLE, STORES
+from controlplane.qd.procedures.bring_up import bring_up
 
 __all__ = ["chaos", "reached", "running"]
 

@@ -13,13 +13,13 @@ import click
 from chaos.cluster.cuts import LinkCuts
 from chaos.run.progress import RunProgress
 from controlplane.base.clock import SystemClock, run_until_first
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
+from controlplane.qd.cli_common.common import CliSettings, coroutine, err, settings_of
 from controlplane.qd.console.live import LiveSections
 from controlplane.qd.console.live_view import console_client, live_view
 from controlplane.qd.console.machine import FolderCluster
 from controlplane.qd.console.server import ConsoleServer
-from controlplane.qd.terminal.common import CliSettings, coroutine, err, settings_of
 
 __all__ = ["console", "machine_of", "opened"]
 

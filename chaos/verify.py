@@ -32,9 +32,9 @@ from chaos.judge.verdict import judge_history
 from chaos.report import as_dict, render, render_repeats
 from chaos.report.text import findings_as_dicts, line
 from controlplane.base.errors import ConfigError
-from controlplane.qd.terminal.common import coroutine, err
-from controlplane.qd.terminal.example_files import ExampleFile
-from controlplane.qd.terminal.options import output_option
+from controlplane.qd.cli_common.common import coroutine, err
+from controlplane.qd.cli_common.example_files import ExampleFile
+from controlplane.qd.cli_common.options import output_option
 
 __all__ = ["EXIT_CODES", "ended_by_ctrl_c", "judge_plain", "judging", "reading", "verify"]
 

@@ -27,7 +27,7 @@ from controlplane.base.processes.process import LEVELS, raise_open_files_limit, 
 from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import SystemRand
 from controlplane.base.security.plaintext import check_loopback, insecure_option
-from controlplane.base.timing.failure_timings import PULSE_DEAD_S
+from controlplane.base.timing.default_timeouts import PULSE_DEAD_S
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
 from node.agent import Agent

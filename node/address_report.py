@@ -12,7 +12,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
-from controlplane.base.timing.failure_timings import PROGRESS_S
+from controlplane.base.timing.default_timeouts import PROGRESS_S
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTP_PORT

@@ -26,8 +26,8 @@ from aiohttp import web
 from controlplane.base.agent_state.duplicates import DuplicateMachineError, check_not_duplicate, mark_duplicate
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 from controlplane.base.files.whole_writes import write_at
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
 from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.base.security.identity import node

@@ -18,7 +18,7 @@ from typing import Any
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder

@@ -15,7 +15,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.rand import Rand
-from controlplane.base.timing.failure_timings import START_ALONE_S
+from controlplane.base.timing.default_timeouts import START_ALONE_S
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiError

@@ -13,7 +13,7 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from node.layout import Layout
 from node.rules.reserves import RESERVED

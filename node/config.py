@@ -11,7 +11,7 @@ from controlplane.base.agent_state.kubelet_files import default_pod_logs, has_ku
 from controlplane.base.errors import ConfigError
 from controlplane.base.processes.options import split_address
 from controlplane.base.processes.process import LEVELS
-from controlplane.base.timing.failure_timings import PULSE_DEAD_S
+from controlplane.base.timing.default_timeouts import PULSE_DEAD_S
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain, check_provider_id
 from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER

@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.timing.failure_timings import HUNG_S
+from controlplane.base.timing.default_timeouts import HUNG_S
 from controlplane.kube.objects import BAD_DISK
 
 __all__ = ["DiskCheck"]

@@ -23,7 +23,7 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.options import parse_seconds
 from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.processes.signals import STOP_S, on_signals

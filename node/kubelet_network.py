@@ -33,7 +33,7 @@ import click
 
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import Rand, SystemRand

@@ -31,7 +31,7 @@ import psutil
 
 from controlplane.base.errors import ConfigError
 from controlplane.local.procfs import catches
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.tables import table
 from tools.release_record import RECORD, Attempt, Outcome, ReleaseRecord
 from tools.release_steps import (
     ROOT,

@@ -12,9 +12,9 @@ import click
 from chaos.agent.config import ChaosAgentConfig
 from chaos.agent.server import ChaosAgentServer
 from controlplane.base.clock import SystemClock
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import setup_logging
-from controlplane.qd.terminal.common import coroutine
+from controlplane.qd.cli_common.common import coroutine
 from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["agent"]

@@ -36,9 +36,9 @@ from chaos.verify import EXIT_CODES
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.quantity import QuantityError, to_milli
+from controlplane.qd.cli_common.common import CommandError, coroutine, err, find_folder, settings_of
+from controlplane.qd.cli_common.options import Seconds, confirm, output_option, wants_questions
 from controlplane.qd.local_cluster.cluster import FOLDER
-from controlplane.qd.terminal.common import CommandError, coroutine, err, find_folder, settings_of
-from controlplane.qd.terminal.options import Seconds, confirm, output_option, wants_questions
 
 __all__ = ["app", "check_command"]
 

@@ -23,8 +23,8 @@ from chaos.cluster.undo import only_one
 from chaos.faults.namespaces import DISPOSABLE
 from chaos.run.machines import start_machines
 from controlplane.base.errors import ConfigError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.files.directories import remove_tree, unmount_below
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import ARCHIVE, plan

@@ -22,8 +22,8 @@ from chaos.app.manifests import Application, name_of, some
 from chaos.app.obstacles import NotWorkingError
 from chaos.cluster.machines import Machines
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.host import user_namespaces
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
 
 __all__ = [

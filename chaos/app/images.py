@@ -10,8 +10,8 @@ from pathlib import Path
 
 from chaos.app.obstacles import NotWorkingError
 from controlplane.base.clock import SystemClock
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.files.directories import remove_tree
-from controlplane.base.loop.cancellation import keep_cancellation
 from node.images.store import ImageStore
 from node.runtime.base import ImageError
 

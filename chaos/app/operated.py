@@ -16,7 +16,7 @@ from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
-from controlplane.qd.terminal.kinds import discover
+from controlplane.qd.cli_common.kinds import discover
 
 __all__ = ["generated_workloads", "is_live", "path_of", "unready_resources", "with_generated"]
 

@@ -15,7 +15,7 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.observe import ObservedPod
 from chaos.run.steady_state import SteadyState
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.client import ConflictError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 

@@ -21,7 +21,7 @@ from chaos.judge.findings import Verdict
 from chaos.report.app import COLUMNS
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.formats.text import printable
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.tables import table
 
 __all__ = ["AdviceProof", "prove"]
 

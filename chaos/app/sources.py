@@ -20,7 +20,7 @@ from controlplane.base.limits import MIB
 from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import built_in_kinds
-from controlplane.qd.terminal.manifests import Manifests, parse_manifests, read_manifests
+from controlplane.qd.cli_common.manifests import Manifests, parse_manifests, read_manifests
 
 __all__ = ["ChartOptions", "read_application"]
 

@@ -29,8 +29,8 @@ from controlplane.kube.ingresses import INGRESS_CLASSES
 from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.qd.terminal.kinds import discover
-from controlplane.qd.terminal.manifests import refusal_text
+from controlplane.qd.cli_common.kinds import discover
+from controlplane.qd.cli_common.manifests import refusal_text
 
 __all__ = ["Startup"]
 

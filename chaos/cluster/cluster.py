@@ -25,7 +25,7 @@ from chaos.cluster.undo import UndoList
 from chaos.cluster.workloads import TargetPods, pods_wanted, read_workload
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import ApiClient, EtcdClient, GrpcClient
 from controlplane.qd.local_cluster.cluster import LocalCluster

@@ -13,7 +13,7 @@ from typing import Final, Self
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer, OperatorClient
 from controlplane.client.operator_client import leader_of

@@ -12,8 +12,8 @@ from typing import Final, Self
 from chaos.cluster.undo import FaultError
 from chaos.cluster.workloads import workload_of
 from controlplane.base.clock import Clock
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.files.directories import socket_address
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import EDGE

@@ -18,7 +18,7 @@ from chaos.cluster.observe import ObservedPod, PodView, view
 from chaos.cluster.target import WorkloadName
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.event_loop.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer, NotFoundError
 from controlplane.kube.encoding.messages import as_message

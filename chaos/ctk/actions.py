@@ -12,7 +12,7 @@ from chaos.faults import REGISTRY
 from chaos.run.actions import ACTIONS
 from chaos.run.trial import Trial, fault_arguments
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 
 __all__ = ["FUNCTIONS"]
 

@@ -34,11 +34,11 @@ from chaos.experiment.file import arguments_of
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import ActiveFault, Trial
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.qd.cli_common.common import CliSettings, find_folder
+from controlplane.qd.cli_common.empty_values import is_empty
+from controlplane.qd.cli_common.folder_endpoints import names_other_cluster
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.terminal.common import CliSettings, find_folder
-from controlplane.qd.terminal.empty_values import is_empty
-from controlplane.qd.terminal.folder_endpoints import names_other_cluster
 
 __all__ = ["function", "on_trial"]
 

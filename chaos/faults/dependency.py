@@ -28,7 +28,7 @@ from chaos.judge.dependencies import DEPENDENCY, Dependency
 from chaos.judge.urls import is_answer, shown_urls
 from chaos.workload.urls import UrlUser, unanswered_urls
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.local import pods as local_pods
 from controlplane.local.procfs import stat_of

@@ -22,7 +22,7 @@ from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.encoding.values import at
-from controlplane.qd.terminal.kinds import discover
+from controlplane.qd.cli_common.kinds import discover
 
 __all__ = ["DISPOSABLE", "FAULTS", "NO_RESTIC"]
 

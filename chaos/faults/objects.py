@@ -26,9 +26,9 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+from controlplane.qd.cli_common.rollout_state import RolloutError, rollout_state
 from controlplane.qd.local_cluster.spec import NODES_MAX
 from controlplane.qd.procedures.eviction import NodeEviction, pods_of_node
-from controlplane.qd.terminal.rollout_state import RolloutError, rollout_state
 
 __all__ = ["FAULTS", "rollout_progress", "workload_in"]
 

@@ -14,7 +14,7 @@ import uvloop
 
 from chaos.flood.clients import BEHAVIOURS, Crowd
 from chaos.flood.generators import GeneratorFiles
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.processes.process import raise_open_files_limit
 
 __all__ = ["generate"]

@@ -14,9 +14,9 @@ from chaos.owner.search import RepairSearch, RestoreSearch
 from chaos.run.actions import catalogue
 from chaos.run.interruption import interruptible
 from chaos.verify import EXIT_CODES
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import SystemRand
-from controlplane.qd.terminal.common import coroutine
+from controlplane.qd.cli_common.common import coroutine
 
 
 @click.command()

@@ -20,7 +20,7 @@ from chaos.owner.credentials import Credentials
 from chaos.owner.rules import OwnerRecord, TypedCommand
 from chaos.owner.site import Site
 from chaos.owner.steps import CLAIMS, MACHINES, MISHAPS, REPLICAS, SET_UP, SPARE
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 
 __all__ = ["Owner"]
 

@@ -28,7 +28,7 @@ from chaos.run.machines import empty_machines
 from chaos.run.search import DrawnTrial, FaultSearch, JudgedRun, JudgedTrial
 from chaos.workload.fleet import rows_objects
 from controlplane.base.clock import SystemClock
-from controlplane.qd.terminal.common import err
+from controlplane.qd.cli_common.common import err
 
 __all__ = ["OwnerSearch", "RepairSearch", "RestoreSearch"]
 

@@ -25,7 +25,7 @@ from chaos.workload.application import SERVICE_PORT, application
 from chaos.workload.fleet import ROWS_PORT, rows_objects
 from chaos.workload.fresh import fetch
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.security import identity
 from controlplane.base.security.revocations import Revocations
 from controlplane.local import pods

@@ -17,7 +17,7 @@ from chaos.judge.verdict import Report
 from chaos.report.dependencies import graph_lines
 from controlplane.base.formats.text import printable
 from controlplane.base.formats.wording import some_of
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.tables import table
 
 __all__ = ["HEADINGS", "AppSummary", "app_as_dict", "cause_text", "render_app"]
 

@@ -18,7 +18,7 @@ from chaos.judge.verdict import Report, TrialReport
 from chaos.report.alerts import alert_facts
 from chaos.report.app import app_as_dict, render_app
 from chaos.report.figures import checks_by_verdict, failed_requests, writes_acknowledged
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.tables import table
 
 __all__ = [
     "COLUMNS",

@@ -29,10 +29,10 @@ from chaos.run.trial import BlastRadiusError, Trial, catalogue_of
 from controlplane.base.rand import SeededRand
 from controlplane.client import EtcdClient
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.etcd_restore import save_store, snapshot_revision
 from controlplane.qd.local_cluster.snapshot_file import RESTORES_KEY, contents, verify
 from controlplane.qd.procedures.save_snapshot import save_snapshot
-from controlplane.qd.terminal.common import CliSettings
 
 __all__ = [
     "ACTIONS",

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from chaos.cluster.undo import DeviationError, FaultError
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 
 __all__ = ["OUTPUT_BYTES_MAX", "CommandOutcome", "CommandTimeoutError", "run_command"]
 

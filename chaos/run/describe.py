@@ -20,7 +20,7 @@ from chaos.run.actions import possible_choices, trial_rand
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import Trial
 from controlplane.base.errors import ConfigError
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.tables import table
 
 __all__ = ["FaultHere", "describe_experiment", "dry_run", "faults_as_table", "faults_here"]
 

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Coroutine
 from typing import Any
 
-from controlplane.qd.terminal.common import err
+from controlplane.qd.cli_common.common import err
 
 __all__ = ["interruptible"]
 

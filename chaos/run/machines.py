@@ -16,7 +16,7 @@ from chaos.run.trial import Trial
 from chaos.workload.application import application
 from chaos.workload.fleet import fleet_objects
 from chaos.workload.paths import PathClients
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 
 __all__ = [
     "connections_ended",

@@ -34,7 +34,7 @@ from chaos.run.trial import PodCensus, Trial
 from chaos.workload.load import LoadError
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.local.processes import ProcessError
 
 __all__ = ["TrialLog", "missing_setup", "play_trial"]

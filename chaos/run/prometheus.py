@@ -17,7 +17,7 @@ from chaos.cluster.commands import run_qd
 from chaos.cluster.driver import ClusterDriver
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.tether import tethered
 from controlplane.local.ports import free_port
 from controlplane.qd.local_cluster.prometheus import find_program

@@ -52,8 +52,8 @@ from chaos.workload import fetch
 from chaos.workload.load import Load, LoadError, Rates, StallDetector, shared_prefix
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.files.private_files import write_private_text
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import GcTuning
 from controlplane.base.rand import SystemRand
 from controlplane.client import NotFoundError

@@ -25,8 +25,8 @@ from chaos.run.soak import keep_newest
 from chaos.run.steady_state import NotSteadyError, SteadyState
 from chaos.workload.load import Rates
 from controlplane.base.clock import SystemClock
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster.spec import STORE_VARIABLE
-from controlplane.qd.terminal.common import err
 
 __all__ = ["DrawnTrial", "FaultSearch", "JudgedRun", "JudgedTrial", "shrink"]
 

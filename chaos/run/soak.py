@@ -27,8 +27,8 @@ from chaos.run.runner import RunResult, run
 from chaos.workload.load import Rates
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.terminal.common import err
 
 __all__ = ["MemoryUse", "counted", "cut_logs", "describe_memory", "keep_newest", "memory", "soak", "stretch_s", "why"]
 

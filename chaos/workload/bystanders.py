@@ -33,7 +33,7 @@ from chaos.flood.handshakes import with_fast_curve
 from chaos.history import Op, Recorder
 from chaos.workload.pace import Pace
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.transport.tls import client_context
 
 __all__ = ["BYSTANDER_PARTS", "Bystanders", "QuickStreak"]

@@ -17,7 +17,7 @@ from chaos.workload.demand_app import NAMESPACE
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer
 from controlplane.kube.objects import pod_is_ready

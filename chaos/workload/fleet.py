@@ -21,7 +21,7 @@ from chaos.workload.application import SERVICE_PORT, container, manifest, replic
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.processes.options import split_address
 from controlplane.kube.ingresses import HTTP_PORT
 from controlplane.transport.tls import client_context

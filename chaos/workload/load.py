@@ -32,7 +32,7 @@ from chaos.workload.urls import UrlClients
 from chaos.workload.watchers import Compactor, LongWatch, ShortWatches, WatchKind
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, EtcdClient
 from controlplane.transport.channel import Credentials

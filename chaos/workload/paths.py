@@ -24,7 +24,7 @@ from chaos.workload.application import WAIT_PATH
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 
 __all__ = ["PATH_PARTS", "ClientPath", "PathClients", "find_paths", "request"]
 

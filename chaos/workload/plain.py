@@ -30,7 +30,7 @@ from chaos.workload.pace import Pace
 from chaos.workload.plain_caches import CONFIG_MAPS, LABELS, NAMESPACE, PlainCache
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.processes.options import split_address
 from controlplane.client import AlreadyExistsError, ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap

@@ -16,8 +16,8 @@ from chaos.history import Op, Recorder
 from chaos.judge.urls import NEW, is_answer
 from chaos.workload.urls import UrlClients, UrlUser
 from controlplane.base.clock import Clock
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.host.low_ports import on_host
-from controlplane.base.loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer
 from controlplane.pb.k8s.core_v1_pb2 import Service

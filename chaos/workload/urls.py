@@ -28,7 +28,7 @@ from chaos.workload.pace import Pace
 from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 
 __all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]
 

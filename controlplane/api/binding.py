@@ -18,7 +18,7 @@ from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import Committed, ObjectStore, Stale, put_op, read_keys, read_or_skip
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import share_loop
+from controlplane.base.event_loop.cooperative import share_loop
 from controlplane.kube.errors import ApiError
 from controlplane.kube.names import check_label_key, check_label_value, check_path_segment
 from controlplane.pb.k8s.core_v1_pb2 import Pod

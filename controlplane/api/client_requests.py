@@ -23,8 +23,8 @@ from controlplane.api.server import ApiServer
 from controlplane.api.stored.changes import PartialBatch
 from controlplane.api.stored.listing import Page
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.long_steps import works_on
 from controlplane.base.limits import UNREAD_S_MAX
-from controlplane.base.loop.long_steps import works_on
 from controlplane.base.security.identity import IdentityKind
 from controlplane.kube.errors import bad_request
 from controlplane.kube.objects import MIRROR_ANNOTATION

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.answer_messages import answer_bytes
 from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.answers import answer_json

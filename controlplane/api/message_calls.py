@@ -24,7 +24,7 @@ from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
 from controlplane.api.stored.storage import drop_mistyped_fields
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.kube.encoding.unstructured import check_text
 from controlplane.kube.errors import (
     bad_request,

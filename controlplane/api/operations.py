@@ -35,7 +35,7 @@ from controlplane.api.stored.selector_index import SelectorIndexes
 from controlplane.api.stored.watching import Watches
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.kube.errors import (
     AlreadyExistsError,
     ApiError,

@@ -45,8 +45,8 @@ from controlplane.api.stored.objects import (
 from controlplane.api.stored.watching import parse_resource_version
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.limits import OBJECT_BYTES_MAX
-from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.kube.errors import (
     AlreadyExistsError,

@@ -6,7 +6,7 @@ earlier releases, ``failpoints`` lets tests kill a process at a durable step, an
     files           files and directories that survive crashes and hostile neighbours
     formats         bytes, text, times and JSON
     security        certificates and identities
-    loop            sharing an event loop, and ending its tasks
+    event_loop      sharing an event loop, and ending its tasks
     timing          how long to wait, and how often to retry
     processes       the parts of every process, and starting other programs
     host            what the operating system offers

@@ -21,9 +21,9 @@ import grpc
 
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.rand import Rand
-from controlplane.base.timing.failure_timings import REPLICA_SILENT_S
+from controlplane.base.timing.default_timeouts import REPLICA_SILENT_S
 from controlplane.base.timing.patience import Patience, within
 from controlplane.transport.channel import ChannelOptions, Credentials, credentials_now, new_channel
 

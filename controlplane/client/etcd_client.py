@@ -21,7 +21,7 @@ import grpc
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.timing.backoff import Backoff
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS, ETCD_CHANNEL_OPTIONS, EndpointPool

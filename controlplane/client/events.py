@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 import grpc
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import metrics
 from controlplane.client.endpoints import PATIENT_CHANNEL_OPTIONS, EndpointPool

@@ -12,7 +12,7 @@ from yarl import URL
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.options import split_address
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.timing.backoff import Backoff

@@ -26,9 +26,9 @@ from typing import Any, Final, Generic
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.long_steps import works_on
 from controlplane.base.limits import LIST_PAGE_MAX
-from controlplane.base.loop.cooperative import CooperativeLoop
-from controlplane.base.loop.long_steps import works_on
 from controlplane.base.rand import Rand
 from controlplane.base.timing.backoff import Backoff
 from controlplane.client import metrics

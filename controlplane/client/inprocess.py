@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import share_loop
+from controlplane.base.event_loop.cooperative import share_loop
 from controlplane.base.rand import Rand
 from controlplane.client.retry import RetryBudget, retry_unavailable
 from controlplane.client.typed import TypedClient

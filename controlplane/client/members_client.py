@@ -14,7 +14,7 @@ import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.client.status import to_api_error

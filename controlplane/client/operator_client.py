@@ -12,7 +12,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import grpc
 
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.status import to_api_error
 from controlplane.pb.quarterdeck.v1 import operator_pb2

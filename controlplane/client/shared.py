@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 from typing import Any, cast
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
 from controlplane.client.informer import Informer

@@ -28,9 +28,9 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop.cancellation import TaskGroup
-from controlplane.base.loop.cooperative import share_loop
-from controlplane.base.loop.long_steps import works_on
+from controlplane.base.event_loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cooperative import share_loop
+from controlplane.base.event_loop.long_steps import works_on
 from controlplane.base.timing.backoff import doubled
 from controlplane.client import metrics
 from controlplane.client.fenced import NotLeadingError

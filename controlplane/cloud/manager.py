@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.interface import ApiError, NotFoundError, UnavailableError

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from controlplane.api.rules.policy import is_free, may_go_unready
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.cloud.view import PREFIX, ClusterView
 from controlplane.controllers.ownership import controller_of
 from controlplane.kube import api_service, movable_addresses

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.cloud import node_marks, protection
 from controlplane.cloud.provider import CALL_S
 from controlplane.cloud.scale_up import GroupState, asks_for_node

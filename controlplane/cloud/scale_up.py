@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.processes.options import parse_duration_s
 from controlplane.cloud import templates
 from controlplane.cloud.provider import NodeGroup

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.timing.backoff import doubled
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError, UnavailableError

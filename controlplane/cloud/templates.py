@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.cloud.node_marks import CANDIDATE_TAINT, closed_at_s
 from controlplane.cloud.provider import NodeGroup
 from controlplane.kube.objects import REMOVAL_TAINT, SUSPECT_TAINT, node_is_ready, node_is_silent

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.cloud import node_marks
 from controlplane.controllers.ownership import controller_of
 from controlplane.kube.encoding.messages import as_message

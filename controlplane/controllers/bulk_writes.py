@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar
 
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.client.interface import ApiError, UnavailableError
 
 __all__ = ["IN_FLIGHT_MAX", "BulkWrites"]

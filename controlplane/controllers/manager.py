@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import TaskGroup
-from controlplane.base.loop.work_marks import WorkMarks
+from controlplane.base.event_loop.cancellation import TaskGroup
+from controlplane.base.event_loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient

@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.work_marks import in_steps
+from controlplane.base.event_loop.work_marks import in_steps
 
 __all__ = ["Pacing"]
 

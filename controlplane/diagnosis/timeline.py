@@ -14,8 +14,8 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.files.atomic_files import replace_file
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.client import ApiError
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.status import to_api_error

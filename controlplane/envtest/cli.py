@@ -17,11 +17,11 @@ import click
 
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.envtest.quick_start import prepare_imports
 from controlplane.envtest.scripts import default_folder, variables, write_scripts
-from controlplane.qd.terminal.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
-from controlplane.qd.terminal.options import (
+from controlplane.qd.cli_common.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
+from controlplane.qd.cli_common.options import (
     output_option,
     print_json,
 )

@@ -18,7 +18,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.processes.signals import on_signals
 from controlplane.base.rand import SystemRand

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.pb.etcd import auth_pb2, kv_pb2
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
 from controlplane.raft.types import Member, RaftStatus

@@ -26,9 +26,9 @@ from prometheus_client import Counter
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cooperative import call_cooperatively, in_steps
 from controlplane.base.formats.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.limits import PROPOSALS_PENDING_MAX, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
-from controlplane.base.loop.cooperative import call_cooperatively, in_steps
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import (

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import CooperativeLoop, wake_in_turn
+from controlplane.base.event_loop.cooperative import CooperativeLoop, wake_in_turn
 from controlplane.etcd.calls import Caller
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.store.auth import check_read

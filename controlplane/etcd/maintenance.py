@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import Authorizer, Context, timeout_ms_of
 from controlplane.etcd.cluster import ETCD_VERSION

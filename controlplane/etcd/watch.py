@@ -29,8 +29,8 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cooperative import CooperativeLoop, wake_in_turn
 from controlplane.base.limits import REQUEST_BYTES_MAX, WATCH_BUFFER_EVENTS_MAX, WATCHERS_MAX
-from controlplane.base.loop.cooperative import CooperativeLoop, wake_in_turn
 from controlplane.base.rand import Rand
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import Authorizer, Caller, Context, LeaderGuard

@@ -24,8 +24,8 @@ from typing import Final, NamedTuple
 from controlplane.api.stored.objects import put_op
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import CooperativeLoop
 from controlplane.external_etcd import metrics
 from controlplane.external_etcd.connection import EtcdConnection, EtcdStream
 from controlplane.external_etcd.keys import OWN_RANGES, RECORD_KEY, TICK_KEYS, is_mirrored, own_pages

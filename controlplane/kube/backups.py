@@ -22,7 +22,7 @@ from itertools import product
 from typing import Any, Final, Self
 
 from controlplane.base.formats.json_limits import parse_json
-from controlplane.base.timing import failure_timings
+from controlplane.base.timing import default_timeouts
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim
@@ -39,7 +39,7 @@ RESTORE: Final = f"{GROUP}/restore"
 NEXT_RESTORE: Final = f"{GROUP}/next-restore"
 RESTORED: Final = f"{GROUP}/restored"
 #: An agent pauses the pods of claims with :data:`FAILOVER` after this time without a session.
-FENCE_S: Final = failure_timings.VOLUME_FENCE_S
+FENCE_S: Final = default_timeouts.VOLUME_FENCE_S
 #: The volumes of such claims move when their node has not been ready for this time. It must exceed :data:`FENCE_S`.
 FAILOVER_S: Final = 60.0
 #: The progress of an order whose claim has no pod. The pod will choose the node.

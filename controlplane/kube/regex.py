@@ -23,13 +23,13 @@ from functools import cache
 from itertools import chain
 from typing import Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 
 __all__ = ["STEPS_MAX", "Regex", "RegexError", "Steps", "TooManyStepsError", "regex"]
 
 #: The default limit of steps, which takes about a tenth of a second.
 STEPS_MAX: Final = 200_000
-#: After this many steps, about a millisecond, other tasks may run (``base.loop.cooperative``).
+#: After this many steps, about a millisecond, other tasks may run (``base.event_loop.cooperative``).
 _TURN_STEPS: Final = 2_000
 #: Limits of one pattern: its parts (with repetitions expanded) and characters, the steps for reading a part, the depth
 #: of nested groups, and Go's limit of a repetition count.

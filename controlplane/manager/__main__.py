@@ -34,7 +34,7 @@ from prometheus_client import disable_created_metrics
 from controlplane.base import failpoints
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.loop.work_marks import EXIT_STALLED, MARK_BYTES
+from controlplane.base.event_loop.work_marks import EXIT_STALLED, MARK_BYTES
 from controlplane.base.processes.process import LEVELS, GcTuning, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.client.interface import UnavailableError

@@ -21,9 +21,9 @@ from pathlib import Path
 from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation
-from controlplane.base.loop.cooperative import has_background_work
-from controlplane.base.loop.work_marks import WorkMarks
+from controlplane.base.event_loop.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.event_loop.cooperative import has_background_work
+from controlplane.base.event_loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.inprocess import InProcessClient

@@ -13,8 +13,8 @@ from typing import Final, Protocol
 
 from controlplane.api.ownership import managers
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.loop.cancellation import keep_cancellation
-from controlplane.base.loop.work_marks import WorkMarks
+from controlplane.base.event_loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink, KindSource
 from controlplane.client.events import ComponentEvents, EventRecorder

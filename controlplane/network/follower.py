@@ -15,8 +15,8 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.formats.wording import some_of
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ObjectSource

@@ -31,16 +31,16 @@ from typing import Final, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
-from controlplane.base.timing import failure_timings
+from controlplane.base.timing import default_timeouts
 from controlplane.network.plan import TUNNEL_PORT
 
 __all__ = ["DEAD_S", "PROBES_MAX", "ROUND_S", "LinkDefect", "PingProbe", "Pulse", "PulseProbe", "TcpProbe"]
 
 log = logging.getLogger("quarterdeck.network")
 
-ROUND_S: Final = failure_timings.PULSE_ROUND_S
-_SILENT_ROUNDS: Final = failure_timings.PULSE_SILENT_ROUNDS
-DEAD_S: Final = failure_timings.PULSE_DEAD_S
+ROUND_S: Final = default_timeouts.PULSE_ROUND_S
+_SILENT_ROUNDS: Final = default_timeouts.PULSE_SILENT_ROUNDS
+DEAD_S: Final = default_timeouts.PULSE_DEAD_S
 _DEAD_ROUNDS: Final = 10
 #: A silent machine must answer in this many consecutive rounds, so that a lossy link stays unused.
 _RETURN_ROUNDS: Final = 5

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from controlplane.base.files.atomic_files import replace_file
-from controlplane.base.timing.failure_timings import HUNG_S
+from controlplane.base.timing.default_timeouts import HUNG_S
 
 __all__ = ["ServingReport", "report_path"]
 

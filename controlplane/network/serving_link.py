@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.files.directories import socket_address
-from controlplane.base.timing.failure_timings import HUNG_S, PROGRESS_S
+from controlplane.base.timing.default_timeouts import HUNG_S, PROGRESS_S
 from controlplane.network.serving import ServingReport, report_path
 
 __all__ = ["ReportReceiver", "ReportSender"]

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.client.informer import Informer
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError

@@ -21,10 +21,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.base.timing.backoff import Backoff
-from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S, ping_interval_s
+from controlplane.base.timing.default_timeouts import NODE_HEARTBEAT_S, ping_interval_s
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer

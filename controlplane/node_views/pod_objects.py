@@ -17,8 +17,8 @@ from typing import Final
 
 from controlplane.api.access.node_access import names_in, why_not_for_pod
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import CooperativeLoop
 from controlplane.client.informer import Informer, version_of
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.client.caches import Cache
 from controlplane.client.encoded_objects import EncodedObjects
 from controlplane.kube.labels import Labels, Predicate, compile_selector

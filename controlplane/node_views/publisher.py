@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cooperative import CooperativeLoop, share_loop, wake_in_turn
-from controlplane.base.timing.failure_timings import LEASE_RENEWAL_S, NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.event_loop.cooperative import CooperativeLoop, share_loop, wake_in_turn
+from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S, NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.base.timing.patience import Patience
 from controlplane.client.informer import Informer, version_of
 from controlplane.kube.kinds import info_of

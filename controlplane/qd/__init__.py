@@ -6,7 +6,7 @@ A package imports only those in the lines below it.
     procedures      the steps of the long commands: starting a cluster, draining a node, restoring
     console         the live view in a browser
     doctor          the checks of a machine
-    terminal        what all commands share, also those of ``chaos``: settings, options, errors and tables
+    cli_common      what all commands share, also those of ``chaos``: settings, options, errors and tables
     machine         one machine of a real cluster: ``qd server``, joins, upgrades, certificates
     local_cluster   a whole cluster on this machine
     forecast        predicts the effects of a failure or a drain

@@ -13,6 +13,6 @@ as a step function without I/O. ``replica`` runs these steps with real disks, li
   ``reserve`` keeps space for the log on a disk that others fill. ``first_epochs`` exposes a member that lost its log.
 - ``snapshot_transfer`` creates snapshots, and sends them to followers that lag behind the log.
 - ``spacing`` makes the entries of a busy leader fewer and larger.
-- ``timeouts`` stretches all timeouts while a voter is slow.
+- ``timeout_stretching`` stretches all timeouts while a voter is slow.
 - ``config`` has the settings, and ``metrics`` the metrics.
 """

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import BATCH_BYTES_MAX, FRAME_BYTES_MAX, MIB, REQUEST_BYTES_MAX
-from controlplane.base.timing import failure_timings
+from controlplane.base.timing import default_timeouts
 from controlplane.raft.types import Member
 
 #: Most bytes around a batch in a log entry, and around the entries in a frame.
@@ -31,7 +31,7 @@ class MemberConfig:
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Timers and sizes of one replica's Raft. ``timeouts`` stretches the timeouts while a voter is slow.
+    """Timers and sizes of one replica's Raft. ``timeout_stretching`` stretches the timeouts while a voter is slow.
 
     Attributes:
         heartbeat_ms: how often a leader sends a message if it has nothing else to send. See also
@@ -60,9 +60,9 @@ class RaftConfig:
         resend_ms: time after which an unanswered forwarded write or read is sent again, under the same request id.
     """
 
-    heartbeat_ms: int = failure_timings.RAFT_HEARTBEAT_MS
-    election_min_ms: int = failure_timings.RAFT_ELECTION_MIN_MS
-    election_max_ms: int = failure_timings.RAFT_ELECTION_MAX_MS
+    heartbeat_ms: int = default_timeouts.RAFT_HEARTBEAT_MS
+    election_min_ms: int = default_timeouts.RAFT_ELECTION_MIN_MS
+    election_max_ms: int = default_timeouts.RAFT_ELECTION_MAX_MS
     step_down_ms: int = 450
     hasten_min_ms: int = 5
     hasten_max_ms: int = 35

@@ -11,7 +11,7 @@ These rules extend the library's own elections. The numbers are sections of Onga
   split. A replica that refuses because its own log is longer holds a pre-vote at once.
 * A replica whose disk was slow a moment ago stands late, so that another one wins.
 * A voter's vote is counted once in each term.
-* All times grow while a voter is slow (``timeouts``), and a replica does not count the time for which it was late.
+* All times grow while a voter is slow (``timeout_stretching``). A replica does not count the time in which it was late.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.library import NEVER_S, LibraryRaft, Peer
 from controlplane.raft.membership import Memberships
-from controlplane.raft.timeouts import Timeouts
+from controlplane.raft.timeout_stretching import Timeouts
 from controlplane.raft.types import Member, RaftRole
 
 #: How long a leader tries to tell a removed member of its removal.

@@ -24,7 +24,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import CorruptStateError, StatusError
-from controlplane.base.loop.cooperative import SlicedCall
+from controlplane.base.event_loop.cooperative import SlicedCall
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
 from controlplane.raft.config import RaftConfig

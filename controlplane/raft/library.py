@@ -32,7 +32,7 @@ from controlplane.base.rand import Rand
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.log import Entry
 from controlplane.raft.storage import RaftJournal
-from controlplane.raft.timeouts import Timeouts
+from controlplane.raft.timeout_stretching import Timeouts
 from controlplane.raft.types import RaftRole
 
 #: First byte of a log entry that holds a batch of writes. The library defines the number.

@@ -52,7 +52,7 @@ from controlplane.raft.snapshot_tasks import SnapshotTasks
 from controlplane.raft.snapshot_transfer import SnapshotTransfer
 from controlplane.raft.spacing import Spacing
 from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage, supersede
-from controlplane.raft.timeouts import Lateness, Processor
+from controlplane.raft.timeout_stretching import Lateness, Processor
 from controlplane.raft.types import (
     Failover,
     LeadershipListener,

@@ -5,7 +5,7 @@ Start with ``backups`` for saving, and with ``restore`` for restoring.
 Saving, in a running replica::
 
     backups ─┬─ archiver    the log, continuously
-             └─ saver       scheduled snapshots; `retention` removes old ones
+             └─ saver       scheduled snapshots; `pruning` removes old ones
                     └────► repository (names, encryption) ► object_store
 
 Getting a state back, from the command line::

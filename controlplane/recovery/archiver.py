@@ -32,9 +32,9 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.event_loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cancellation import keep_cancellation
-from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.timing.backoff import Backoff
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.raft.types import LogTail, RaftLogReader

@@ -13,7 +13,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.pb.etcd import rpc_pb2
@@ -25,9 +25,9 @@ from controlplane.recovery.delay import AttemptDelay
 from controlplane.recovery.encryption import read_recipients
 from controlplane.recovery.names import ArchivedLog, ClusterName
 from controlplane.recovery.object_store import BackupStorage, open_objects
+from controlplane.recovery.pruning import prune
 from controlplane.recovery.recording import AppliedEntryNote
 from controlplane.recovery.repository import BackupKeys, Repository
-from controlplane.recovery.retention import prune
 from controlplane.recovery.saver import LONG_S, Saver, Worker
 from controlplane.store.kv import KVStore
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, CorruptStateError
-from controlplane.base.timing.failure_timings import LEASE_RENEWAL_S
+from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S
 from controlplane.kube.backups import NAMESPACE, moment_text
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.object_store import BackupStorage

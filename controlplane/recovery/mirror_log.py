@@ -12,8 +12,8 @@ from typing import Final
 
 from controlplane.api.stored.objects import delete_op, put_op
 from controlplane.base.clock import Clock
+from controlplane.base.event_loop.cooperative import in_steps
 from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION
-from controlplane.base.loop.cooperative import in_steps
 from controlplane.external_etcd.keys import TICK_KEYS, is_portable, own_pages
 from controlplane.external_etcd.mirror import Mirror
 from controlplane.pb.etcd import rpc_pb2 as e

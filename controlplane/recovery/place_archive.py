@@ -23,7 +23,7 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.processes.tether import tethered
 from controlplane.base.rand import Rand
 from controlplane.base.security.pki import write_private
-from controlplane.base.timing.failure_timings import LEASE_RENEWAL_S
+from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S
 from controlplane.client.backup_objects import OBJECT_BACKUPS, list_objects, new_object, write_status
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError
 from controlplane.client.restic.location import AUTHORITIES

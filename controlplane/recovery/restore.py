@@ -28,8 +28,8 @@ from typing import Final, TypeVar
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, ConfigError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import OperatorClient
 from controlplane.client.interface import ApiError, ExpiredError, UnavailableError

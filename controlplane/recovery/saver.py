@@ -20,7 +20,7 @@ from typing import BinaryIO, Final, TypeVar
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StorageError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.raft.snapshots import SnapshotInfo
 from controlplane.raft.types import RaftLogReader
 from controlplane.recovery.names import SnapshotName

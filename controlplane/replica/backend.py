@@ -44,7 +44,7 @@ from controlplane.raft.config import RaftConfig, make_members
 from controlplane.raft.membership import Founding
 from controlplane.raft.replica import Replica
 from controlplane.raft.spacing import runnable_s
-from controlplane.raft.timeouts import Processor
+from controlplane.raft.timeout_stretching import Processor
 from controlplane.raft.types import RaftHandle, RaftLogReader
 from controlplane.recovery import quarantine
 from controlplane.recovery.readability import read_encryption, why_unreadable

@@ -19,7 +19,7 @@ from prometheus_client import Gauge
 
 from controlplane.base.clock import Clock, until_tick_s
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.backup_objects import read_settings, write_settings, write_status
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError

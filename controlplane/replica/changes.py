@@ -21,7 +21,7 @@ from controlplane.api.stored.unreadable import UnreadableValue, is_omissible, re
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively, has_background_work
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively, has_background_work
 from controlplane.base.timing.patience import Patience
 from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
 from controlplane.kube.errors import ApiError, UnavailableError

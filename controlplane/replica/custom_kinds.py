@@ -17,9 +17,9 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.storage import name_in_key, prefix_end, prefix_of
-from controlplane.base.loop.cancellation import shared_task, shielded
-from controlplane.base.loop.cooperative import call_cooperatively
-from controlplane.base.loop.long_steps import works_on
+from controlplane.base.event_loop.cancellation import shared_task, shielded
+from controlplane.base.event_loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.long_steps import works_on
 from controlplane.client.informer import version_of
 from controlplane.client.interface import ApiClient
 from controlplane.client.shared import SharedInformers

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Metric
 from controlplane.api.flow.report import CallerLoads
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.client.shared import SharedInformers
 from controlplane.diagnosis import published, readings, workload
 from controlplane.diagnosis.finding import ClusterFinding, encodable

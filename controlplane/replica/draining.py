@@ -23,7 +23,7 @@ from controlplane.api.nodes.sessions import Sessions
 from controlplane.api.open_streams import OpenStreams
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.etcd.cluster import LEAVE_CHANNEL, STAY
 from controlplane.replica.backend import Backend
 from controlplane.transport.h2.server import H2Server

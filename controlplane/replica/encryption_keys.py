@@ -30,10 +30,10 @@ from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.storage import REGISTRY, prefix_end
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.event_loop.cancellation import shared_task, shielded
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.formats.text import printable
 from controlplane.base.limits import LIST_PAGE_MAX
-from controlplane.base.loop.cancellation import shared_task, shielded
-from controlplane.base.loop.cooperative import CooperativeLoop
 from controlplane.kube.errors import UnavailableError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue

@@ -12,7 +12,7 @@ from controlplane.api.server import ApiServer
 from controlplane.api.stored.relocation import Relocation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.client.fence import WAITED_OUT
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.replica.backend import Backend

@@ -37,8 +37,8 @@ from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.listing import Page
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
-from controlplane.base.loop.work_marks import EXIT_OUT_OF_MEMORY, EXIT_STALLED, MARK_BYTES, read_mark
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
+from controlplane.base.event_loop.work_marks import EXIT_OUT_OF_MEMORY, EXIT_STALLED, MARK_BYTES, read_mark
 from controlplane.base.timing.backoff import Backoff
 from controlplane.client.socket_client import encode_error
 from controlplane.kube.kinds import KindInfo

@@ -13,7 +13,7 @@ from controlplane.api.registry import Kind
 from controlplane.api.stored.storage import prefix_end, prefix_of
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.store.kv import KVStore
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kinds import ServedKinds
-from controlplane.base.loop.work_marks import QUARANTINE_S
+from controlplane.base.event_loop.work_marks import QUARANTINE_S
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiClient, ApiError
 from controlplane.kube.kinds import KindInfo

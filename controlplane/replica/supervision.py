@@ -21,7 +21,7 @@ from typing import Protocol
 
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.timing.backoff import Backoff
 from controlplane.raft.metrics import DISK_FAILED, DISK_FAILURES
 

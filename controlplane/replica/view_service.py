@@ -12,7 +12,7 @@ from prometheus_client import Counter, Gauge
 from controlplane.api.access.node_access import check_node_session
 from controlplane.api.nodes.lineage import LineageGuard
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.timing.default_timeouts import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.calls import ResourceCalls
 from controlplane.node_views.ingress_secrets import IngressSecretVersions

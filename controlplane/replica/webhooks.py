@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.extensions.admission_match import GROUP, Webhook, webhook_of, webhooks_of
-from controlplane.base.loop.cancellation import shared_task, shielded
+from controlplane.base.event_loop.cancellation import shared_task, shielded
 from controlplane.client.interface import ApiClient
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.kinds import KindInfo

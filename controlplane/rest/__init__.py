@@ -5,7 +5,8 @@ to JSON. That package authorizes the request, and validates and changes objects.
 
 Start with ``routing``, which has the routes, and ``objects``, which serves the requests for objects.
 
-- Requests: ``parameters``, ``options``, ``bodies``, ``deletion``, ``log_options``; their wait for a seat: ``flow``.
+- Requests: ``request_parsing``, ``query_parameters``, ``bodies``, ``deletion``, ``log_options``. Their
+  wait for a seat: ``flow``.
 - Answers: ``negotiation``, ``tables``, ``watches``, ``messages``, ``status``; their count: ``request_metrics``.
 - Descriptions of the API: ``discovery``, ``openapi``, ``openapi_v2``, ``issuer``.
 - Special resources: ``scale``, ``special_writes``, ``reviews``, ``usage``.

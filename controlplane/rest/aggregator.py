@@ -25,18 +25,18 @@ from controlplane.api.extension_servers import ExtensionServer
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand
 from controlplane.base.security.https import bundle_context
 from controlplane.base.security.identity import ADMINS
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
 from controlplane.kube.users import UserInfo
-from controlplane.rest import bodies, parameters
+from controlplane.rest import bodies, request_parsing
 from controlplane.rest.extension_discovery import ExtensionApi, resources_text
-from controlplane.rest.parameters import REQUEST
 from controlplane.rest.relay import HttpRelay, Outgoing, answer_headers, pass_on, request_headers
+from controlplane.rest.request_parsing import REQUEST
 
 __all__ = ["Aggregator"]
 
@@ -122,7 +122,7 @@ class Aggregator:
             ApiError: the request is refused, or the server is not available.
         """
         traced = request[REQUEST]
-        traced.operation, _ = parameters.path_attributes(request)
+        traced.operation, _ = request_parsing.path_attributes(request)
         await self._access.check_user(traced)
         if not {".", ".."}.isdisjoint(request.path.split("/")):  # the server may resolve them to another object
             raise bad_request("the path must not contain '.' or '..' as a segment")

@@ -28,7 +28,7 @@ from controlplane.api.request import Request
 from controlplane.api.service import request_of
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.base.security.identity import ADMINS
 from controlplane.kube.encoding.documents import load_yaml_documents
@@ -36,10 +36,10 @@ from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest import bodies, parameters, status
+from controlplane.rest import bodies, request_parsing, status
 from controlplane.rest.audit_log import AuditLogFile, Line
 from controlplane.rest.audit_policy import AuditPolicy, AuditRule, Level
-from controlplane.rest.parameters import REQUEST
+from controlplane.rest.request_parsing import REQUEST
 from controlplane.transport.handlers import WrappingInterceptor, put_back, respond
 
 __all__ = ["RECORD", "AuditInterceptor", "AuditRecord", "AuditRecorder", "records_answer"]
@@ -227,7 +227,7 @@ class AuditRecorder:
         self, request: web.Request, answer: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         """Answer an HTTP request and record it."""
-        asked, version = parameters.path_attributes(request)
+        asked, version = request_parsing.path_attributes(request)
         record = await self.begin(
             request[REQUEST], asked, request.path_qs, version=version, agent=request.headers.get("User-Agent", ""),
             sources=_sources(request),

@@ -13,13 +13,13 @@ from controlplane.api.codec import load_json, message_class, read_inner
 from controlplane.api.registry import Kind, built_in, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.envelope import unpacked, unpacked_message
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import ApiError, DecodingError, bad_request
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.rest.parameters import REQUEST, RequestTarget
+from controlplane.rest.request_parsing import REQUEST, RequestTarget
 
 __all__ = ["JSON", "NAMED", "PROTOBUF", "YAML", "as_message", "check_namespace", "read", "sent", "value", "values"]
 

@@ -15,9 +15,9 @@ from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.k8s.policy_v1_pb2 import Eviction
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest import bodies, parameters, status
-from controlplane.rest.options import check_dry_run, refuse_options, write_options
-from controlplane.rest.parameters import REQUEST, RequestTarget
+from controlplane.rest import bodies, request_parsing, status
+from controlplane.rest.query_parameters import check_dry_run, refuse_options, write_options
+from controlplane.rest.request_parsing import REQUEST, RequestTarget
 
 __all__ = ["as_before_deletion", "deletion", "deletion_write_options", "eviction_options", "gone", "sent_options"]
 
@@ -50,9 +50,9 @@ async def sent_options(request: web.Request, kind: Kind) -> DeleteOptions:
 def _in_query(request: web.Request) -> dict[str, Any]:
     query = request.query
     return {
-        "gracePeriodSeconds": parameters.integer(request, "gracePeriodSeconds"),
+        "gracePeriodSeconds": request_parsing.integer(request, "gracePeriodSeconds"),
         "preconditions": {name: query.get(name) for name in ("uid", "resourceVersion")},
-        "orphanDependents": parameters.flag(request, "orphanDependents") if "orphanDependents" in query else None,
+        "orphanDependents": request_parsing.flag(request, "orphanDependents") if "orphanDependents" in query else None,
         "propagationPolicy": query.get("propagationPolicy"),
         "dryRun": query.getall("dryRun", []),
     }

@@ -22,7 +22,7 @@ from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import status
-from controlplane.rest.parameters import flag, websocket_protocols
+from controlplane.rest.request_parsing import flag, websocket_protocols
 from controlplane.rest.spdy import (
     FrameReader,
     FrameWriter,

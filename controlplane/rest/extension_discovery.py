@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from controlplane.api.destinations import unavailable
 from controlplane.api.extension_servers import ExtensionServer
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.documents import DocumentError, load_json
 
 __all__ = ["ExtensionApi", "by_priority", "resources_text", "version_order", "with_schemas"]

@@ -21,8 +21,8 @@ from controlplane.base.limits import UNREAD_S_MAX
 from controlplane.base.security.identity import ADMINS
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import AUTHENTICATED, UserInfo
-from controlplane.rest import parameters
-from controlplane.rest.parameters import REQUEST
+from controlplane.rest import request_parsing
+from controlplane.rest.request_parsing import REQUEST
 from controlplane.transport.ports.http import name_caller
 from controlplane.transport.ports.slow_readers import unsent_bytes, while_progressing
 
@@ -67,7 +67,7 @@ class HttpFlow:
         traced, query = request[REQUEST], request.query
         user = await self._user(traced)
         name_caller(request, user.name)
-        operation, variant = parameters.path_attributes(request)[0], None
+        operation, variant = request_parsing.path_attributes(request)[0], None
         if operation.url:  # any caller can invent paths, and each would be a class of its own
             operation = operation._replace(url="/".join(operation.url.split("/")[:4])[:128])
         elif operation.verb in ("list", "watch"):
@@ -76,7 +76,7 @@ class HttpFlow:
         is_long = operation.subresource in _LONG_RUNNING or (
             operation.url.startswith("/v3") and "/kv/" not in operation.url
         )
-        timeout_s = None if is_long or operation.verb == "watch" else parameters.timeout_s(request)
+        timeout_s = None if is_long or operation.verb == "watch" else request_parsing.timeout_s(request)
         size_bytes = (request.content_length or _UNKNOWN_BODY_BYTES) if request.body_exists and not is_long else 0
         request_class = self._control.classify(
             user, operation, is_list=operation.url.endswith("/kv/range"), variant=variant

@@ -25,7 +25,7 @@ from controlplane.base.clock import run_until_first
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.parameters import websocket_protocols
+from controlplane.rest.request_parsing import websocket_protocols
 from controlplane.rest.spdy import (
     FrameReader,
     FrameWriter,

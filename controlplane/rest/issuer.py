@@ -11,7 +11,7 @@ from jwt.algorithms import RSAAlgorithm
 
 from controlplane.api.access.gate import Access
 from controlplane.api.access.token_keys import RS256
-from controlplane.rest.parameters import REQUEST
+from controlplane.rest.request_parsing import REQUEST
 from controlplane.transport.ports.http import json_response
 
 __all__ = ["PATHS", "answer"]

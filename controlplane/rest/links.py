@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import let_others_run
 
 __all__ = ["LinkRewriter"]
 

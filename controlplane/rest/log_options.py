@@ -8,7 +8,7 @@ from controlplane.base.errors import Code
 from controlplane.base.formats.times import parse_time
 from controlplane.kube.errors import ErrorSubject, FieldCause, InvalidError, bad_request
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
-from controlplane.rest.parameters import flag, integer
+from controlplane.rest.request_parsing import flag, integer
 
 __all__ = ["logs_request"]
 

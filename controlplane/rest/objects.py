@@ -34,8 +34,8 @@ from controlplane.api.stored.watching import parse_resource_version
 from controlplane.api.writes import WriteResult
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import CooperativeLoop
 from controlplane.kube.errors import (
     ApiError,
     ConflictError,
@@ -49,16 +49,7 @@ from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest import (
-    bodies,
-    discovery,
-    options,
-    parameters,
-    scale,
-    special_writes,
-    status,
-    usage,
-)
+from controlplane.rest import bodies, discovery, query_parameters, request_parsing, scale, special_writes, status, usage
 from controlplane.rest.audit import records_answer
 from controlplane.rest.deletion import (
     as_before_deletion,
@@ -74,8 +65,8 @@ from controlplane.rest.forward import PortForwards
 from controlplane.rest.log_options import logs_request
 from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, is_converted
-from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes
 from controlplane.rest.relay import begin_response
+from controlplane.rest.request_parsing import REQUEST, RequestTarget, request_attributes
 from controlplane.rest.tables import ObjectTexts, Pieces
 from controlplane.rest.watches import EventWriter
 from controlplane.transport.authorization import authorize
@@ -150,13 +141,13 @@ class ObjectApi:
         traced.operation = attributes = request_attributes(request, target)
         serve = _method_of(request.method, attributes.verb, target)
         _check_names(target, attributes.verb)
-        traced.warnings = options.request_warnings(request)
+        traced.warnings = query_parameters.request_warnings(request)
         if kind.deprecation:
             traced.warnings.warn([kind.deprecation])
         if target.subresource in _STREAMED:
             return await serve(self, request, target)
         request[FORM] = _form_for(request, attributes.verb, kind)
-        timeout_s = None if attributes.verb == "watch" else parameters.timeout_s(request)
+        timeout_s = None if attributes.verb == "watch" else request_parsing.timeout_s(request)
         try:
             if timeout_s is None:
                 return await serve(self, request, target)
@@ -256,7 +247,7 @@ class ObjectApi:
 
     async def _page(self, request: web.Request, target: RequestTarget) -> Page:
         """List the objects that the path and the query select."""
-        wanted = options.list_query(request)
+        wanted = query_parameters.list_query(request)
         selected = ListOptions(
             namespace=target.namespace,
             label_selector=request.query.get("labelSelector", ""),
@@ -287,7 +278,7 @@ class ObjectApi:
         return warned(request, response)
 
     async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wanted, fields = options.list_query(request, is_watch=True), request.query.get("fieldSelector", "")
+        wanted, fields = query_parameters.list_query(request, is_watch=True), request.query.get("fieldSelector", "")
         if target.name and not fields:
             fields = "metadata.name=" + re.sub(r"[\\,=]", r"\\\g<0>", target.name)
         elif target.name and required_value(fields, "metadata.name") != target.name:
@@ -301,7 +292,7 @@ class ObjectApi:
             label_selector=request.query.get("labelSelector", ""),
             field_selector=fields,
             resource_version="" if wanted.initial_events else str(since),
-            bookmarks=parameters.flag(request, "allowWatchBookmarks"),
+            bookmarks=request_parsing.flag(request, "allowWatchBookmarks"),
         )
         writer = EventWriter(
             self._texts,
@@ -313,7 +304,7 @@ class ObjectApi:
         )
         response = web.StreamResponse(headers={"Content-Type": writer.content_type})
         if is_websocket(request):
-            offered = parameters.websocket_protocols(request)
+            offered = request_parsing.websocket_protocols(request)
             response = MessageStream(request, offered, is_text=not request[FORM].is_protobuf)
         traced = request[REQUEST]
         watch = partial(self._requests.watch, traced, (traced.operation,), target.kind, selected)
@@ -382,7 +373,7 @@ class ObjectApi:
         if not is_websocket(request):
             response = web.StreamResponse(headers={"Content-Type": "text/plain"})
             return await self._stream(request, response, "Logs", logs, _log_bytes)
-        offered = [name for name in parameters.websocket_protocols(request) if name in _LOG_PROTOCOLS]
+        offered = [name for name in request_parsing.websocket_protocols(request) if name in _LOG_PROTOCOLS]
         is_text = offered[:1] == [_BASE64]
         messages = MessageStream(request, _LOG_PROTOCOLS, is_text=is_text)
         return await self._stream(request, messages, "Logs", logs, _log_text if is_text else _log_bytes)
@@ -434,7 +425,7 @@ class ObjectApi:
     # -- writes -----------------------------------------------------------------------------------------------------
 
     async def _create(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wanted = options.write_options(request)
+        wanted = query_parameters.write_options(request)
         obj = await bodies.sent(request, target)
         meta = obj.metadata
         # Kubernetes checks the version only when it stores the object, and only if it is a number other than 0.
@@ -444,13 +435,13 @@ class ObjectApi:
         return await self._one(request, stored, status=201)
 
     async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wanted = options.write_options(request)
+        wanted = query_parameters.write_options(request)
         obj = await bodies.sent(request, target)
         written = await self._write("Update", request, target, self._operations.update, obj, wanted)
         return await self._one(request, written.stored, status=201 if written.created else 200)
 
     async def _update_status(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wanted = options.write_options(request)
+        wanted = query_parameters.write_options(request)
         obj = await bodies.sent(request, target)
         if not obj.metadata.resourceVersion:
             obj.metadata.resourceVersion = ANY_VERSION
@@ -458,7 +449,7 @@ class ObjectApi:
         return await self._one(request, written.stored)
 
     async def _patch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        type_ = parameters.patch_type(request)
+        type_ = request_parsing.patch_type(request)
         written = await self._patched(request, target, type_, await bodies.read(request))
         return await self._one(request, written.stored, status=201 if written.created else 200)
 
@@ -472,8 +463,8 @@ class ObjectApi:
         return await self._one(request, written.stored)
 
     async def _patched(self, request: web.Request, target: RequestTarget, type_: PatchType, body: bytes) -> WriteResult:
-        wanted = options.write_options(request)
-        force = request.method == "PATCH" and parameters.flag(request, "force")
+        wanted = query_parameters.write_options(request)
+        force = request.method == "PATCH" and request_parsing.flag(request, "force")
         patch = Patch(target.namespace, target.name, type_, body, target.subresource, force)
         try:
             return await self._write("Patch", request, target, self._operations.patch, patch, wanted)
@@ -537,7 +528,7 @@ class ObjectApi:
     async def _bind(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         traced = request[REQUEST]
         binding = special_writes.binding(request, target, await bodies.value(request))
-        bind = partial(self._operations.bind, traced, [binding], options.write_options(request))
+        bind = partial(self._operations.bind, traced, [binding], query_parameters.write_options(request))
         (result,) = await self._authorized("Bind", traced, bind, writes=True)
         special_writes.check_bound(binding.name, result)
         return warned(request, json_response(status.success(code=201), status=201))

@@ -17,9 +17,9 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.options import PatchType
 from controlplane.api.registry import Kind
 from controlplane.base.byte_limited_cache import ByteLimitedCache
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.formats.encoding import varint
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.schema import REFERENCE, custom, definition, kubernetes_version, published_kinds
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
 from controlplane.rest import openapi_v2

@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.schema import REFERENCE
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
 

@@ -24,13 +24,13 @@ from controlplane.api.destinations import Destinations
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.server import ApiServer
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand
 from controlplane.rest.links import LinkRewriter
-from controlplane.rest.parameters import REQUEST, verb_of
 from controlplane.rest.proxy_routes import ProxyRoute, route_to_node
 from controlplane.rest.relay import HttpRelay, Outgoing, answer_headers, pass_on, request_headers, wants_upgrade
+from controlplane.rest.request_parsing import REQUEST, verb_of
 
 __all__ = ["Proxy", "ProxyTarget", "is_proxied", "proxy_target"]
 

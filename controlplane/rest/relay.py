@@ -26,7 +26,7 @@ from controlplane.base.host.low_ports import on_host
 from controlplane.base.security.https import connection_problem
 from controlplane.kube.errors import ApiError
 from controlplane.rest.audit import RECORD
-from controlplane.rest.parameters import REQUEST
+from controlplane.rest.request_parsing import REQUEST
 from controlplane.transport.ports.http_forwarding import (
     READ_BYTES,
     RawResponse,

@@ -9,7 +9,7 @@ from aiohttp import web
 from controlplane.api import metrics
 from controlplane.api.kinds import ServedKinds
 from controlplane.rest import discovery
-from controlplane.rest.parameters import REQUEST, path_attributes
+from controlplane.rest.request_parsing import REQUEST, path_attributes
 from controlplane.rest.reviews import REVIEWS
 
 __all__ = ["code_after", "count_request"]

@@ -24,7 +24,7 @@ from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.security.identity import ADMINS
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
@@ -35,7 +35,7 @@ from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s import authentication_v1_pb2 as authentication
 from controlplane.pb.k8s import authorization_v1_pb2 as authorization
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.parameters import RequestTarget, target_of
+from controlplane.rest.request_parsing import RequestTarget, target_of
 
 __all__ = ["REVIEWS", "answer", "find"]
 

@@ -24,9 +24,9 @@ from controlplane.api.request import Request, new_request_id
 from controlplane.api.service import SERVICE_NAMES
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.long_steps import works_on
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import call_cooperatively
-from controlplane.base.loop.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.kube.errors import (
@@ -38,8 +38,8 @@ from controlplane.rest import (
     discovery,
     issuer,
     openapi,
-    options,
-    parameters,
+    query_parameters,
+    request_parsing,
     reviews,
     special_writes,
     status,
@@ -51,9 +51,9 @@ from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
 from controlplane.rest.flow import DUMP_PATHS, HttpFlow
 from controlplane.rest.negotiation import WHOLE, form_of, in_wanted_format
 from controlplane.rest.objects import ObjectApi, warned
-from controlplane.rest.parameters import REQUEST, RequestTarget, target_of
 from controlplane.rest.proxy import Proxy, proxy_target
 from controlplane.rest.request_metrics import code_after, count_request
+from controlplane.rest.request_parsing import REQUEST, RequestTarget, target_of
 from controlplane.transport.ports.http import json_response
 from controlplane.transport.tls import DENIED, identity_in
 
@@ -201,9 +201,9 @@ class KubernetesApi:
         request[REQUEST] = made = Request(
             self._clock,
             Attributes(request.method.lower(), url=request.path),
-            id=parameters.given_id(request) or new_request_id(self._rand),
+            id=request_parsing.given_id(request) or new_request_id(self._rand),
             address=f"http:{request.remote}",
-            headers=parameters.caller_headers(request),
+            headers=request_parsing.caller_headers(request),
         )
         made.identity = _over_http(identity_in(self._authenticate(request)))
         return made
@@ -245,7 +245,7 @@ class KubernetesApi:
             return status.respond(status.failure(ApiError(error.code, error.message)))
 
     async def _route(self, request: web.Request) -> web.StreamResponse:
-        parts = parameters.path_parts(request)
+        parts = request_parsing.path_parts(request)
         top, parts = parts[0], parts[1:]
         length = 1 if top == "api" else 2
         if self._access is not None and (top == "openapi" or len(parts) <= length):
@@ -305,8 +305,8 @@ class KubernetesApi:
         if request.method != "POST":
             raise status.no_such_method()
         form_of(request, "create", has_table=False)
-        manager = options.write_options(request).field_manager
-        request[REQUEST].warnings = options.request_warnings(request)
+        manager = query_parameters.write_options(request).field_manager
+        request[REQUEST].warnings = query_parameters.request_warnings(request)
         try:
             answer = await reviews.answer(access, request[REQUEST], target, await bodies.value(request), manager)
         except ApiError as error:
@@ -366,7 +366,7 @@ class KubernetesApi:
         if self._access is None:
             return
         caller = await self._access.caller(request[REQUEST])
-        asked, _ = parameters.path_attributes(request)
+        asked, _ = request_parsing.path_attributes(request)
         if caller.limited and not asked.url and not await self._access.why(caller.user, asked):
             raise forbidden(caller.user, asked)
 

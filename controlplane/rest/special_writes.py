@@ -14,7 +14,7 @@ from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.k8s.core_v1_pb2 import Binding
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import bodies
-from controlplane.rest.parameters import RequestTarget
+from controlplane.rest.request_parsing import RequestTarget
 
 __all__ = ["BINDING", "BINDINGS", "binding", "check_bound"]
 

@@ -15,8 +15,8 @@ from controlplane.api.columns import AgeCell, age
 from controlplane.api.registry import Kind
 from controlplane.api.stored.versions import Encoder, Stored
 from controlplane.base.clock import Clock
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.formats.encoding import varint
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.envelope import envelope_head, packed
 from controlplane.kube.encoding.unstructured import COMPARED_AS_BYTES, go_json

@@ -13,7 +13,7 @@ from controlplane.base.errors import Code
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.errors import NotFoundError
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.parameters import RequestTarget
+from controlplane.rest.request_parsing import RequestTarget
 
 __all__ = ["API_VERSION", "KINDS", "measured"]
 

@@ -14,7 +14,7 @@ from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.rand import Rand
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.timing.default_timeouts import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.client.interface import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 

@@ -15,7 +15,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.base.loop.work_marks import WorkMarks
+from controlplane.base.event_loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
 from controlplane.kube.objects import queue_key
 from controlplane.kube.pod_moves import MOVES_TO

@@ -18,8 +18,8 @@ from collections.abc import Callable, Sequence
 
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop.cancellation import TaskGroup
-from controlplane.base.loop.work_marks import WorkMarks
+from controlplane.base.event_loop.cancellation import TaskGroup
+from controlplane.base.event_loop.work_marks import WorkMarks
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError

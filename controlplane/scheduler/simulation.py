@@ -19,7 +19,7 @@ from functools import partial
 from itertools import groupby, islice
 from typing import Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.kube.storage_tables import StorageTables

@@ -12,8 +12,8 @@ from itertools import islice
 from struct import Struct
 from typing import Final
 
+from controlplane.base.event_loop.cooperative import in_steps, steps_of
 from controlplane.base.limits import DEDUP_BYTES_MAX, DEDUP_ENTRIES_MAX
-from controlplane.base.loop.cooperative import in_steps, steps_of
 
 #: Memory that an entry needs in addition to its reply.
 _ENTRY_BYTES: Final = 64

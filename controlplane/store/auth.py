@@ -33,8 +33,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 from controlplane.base.errors import CorruptStateError
+from controlplane.base.event_loop.cooperative import in_steps
 from controlplane.base.limits import AUTH_NAME_CHARS_MAX, AUTH_PERMISSIONS_PER_ROLE_MAX, AUTH_ROLES_MAX, AUTH_USERS_MAX
-from controlplane.base.loop.cooperative import in_steps
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.auth_pb2 import Permission as PermissionMessage
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command

@@ -38,7 +38,7 @@ from weakref import WeakSet
 
 from sortedcontainers import SortedList
 
-from controlplane.base.loop.cooperative import in_steps, let_others_run
+from controlplane.base.event_loop.cooperative import in_steps, let_others_run
 from controlplane.store.pin import Pin
 from controlplane.store.wire import version_frame
 

@@ -14,7 +14,7 @@ from enum import Enum
 from heapq import merge
 from typing import Final
 
-from controlplane.base.loop.cooperative import in_steps, steps_of
+from controlplane.base.event_loop.cooperative import in_steps, steps_of
 
 #: Memory that a lease needs, including the leader's timer.
 LEASE_BYTES: Final = 512

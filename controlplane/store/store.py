@@ -28,9 +28,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from controlplane.base.errors import CorruptStateError, StatusError, StoppedError
+from controlplane.base.event_loop.cooperative import in_steps, let_others_run
 from controlplane.base.formats.encoding import BATCH_FORMAT_VERSION, HASHED_WHOLE_FORMAT
 from controlplane.base.limits import LEASE_TTL_S_MAX
-from controlplane.base.loop.cooperative import in_steps, let_others_run
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import (
     Command,

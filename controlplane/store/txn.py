@@ -24,8 +24,8 @@ from typing import Any, Final
 
 from sortedcontainers import SortedDict, SortedList
 
+from controlplane.base.event_loop.cooperative import in_steps, let_others_run, steps_of
 from controlplane.base.limits import LEASE_TTL_S_MAX, TXN_OPS_MAX
-from controlplane.base.loop.cooperative import in_steps, let_others_run, steps_of
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store import errors
 from controlplane.store.keyspace import KeyRange, Keyspace, Version, key_range

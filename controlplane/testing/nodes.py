@@ -19,7 +19,7 @@ import grpc
 from controlplane.api.nodes.sessions import PROTOCOL_VERSION
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request

@@ -13,7 +13,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Metric
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.event_loop.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiError

@@ -24,8 +24,8 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.limits import SLOW_REQUEST_S
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.transport.error_texts import fitting_text, text_room
 from controlplane.transport.handlers import WrappingInterceptor, kind_of, respond
 from controlplane.transport.tls import caller_of

@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.event_loop.cancellation import despite_cancellation, keep_cancellation
 from controlplane.base.files.directories import remove_tree
 from controlplane.base.host import subordinate_ids
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cancellation import despite_cancellation, keep_cancellation
 from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume
 from node.backup.processes import helper_process

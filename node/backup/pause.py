@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import Probe
 from node.kubelet.probes import ProbeResult, ProbeTarget, RealProber

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from controlplane.base.loop.cancellation import despite_cancellation, keep_cancellation
+from controlplane.base.event_loop.cancellation import despite_cancellation, keep_cancellation
 
 __all__ = ["despite_cancellation", "helper_process"]
 

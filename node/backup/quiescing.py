@@ -14,7 +14,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.loop.cancellation import despite_cancellation, keep_cancellation
+from controlplane.base.event_loop.cancellation import despite_cancellation, keep_cancellation
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.backup import hooks, pause

@@ -17,9 +17,9 @@ from typing import Final
 from aiohttp import encode_basic_auth, hdrs, web
 
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.host import subordinate_ids
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.restic.command import Restic
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RepositoryAnswer, RepositoryGrant, RepositoryRequest

@@ -20,7 +20,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.loop.cancellation import despite_cancellation
+from controlplane.base.event_loop.cancellation import despite_cancellation
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.archive import get

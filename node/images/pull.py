@@ -21,9 +21,9 @@ from weakref import WeakValueDictionary
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.event_loop.cancellation import TaskGroup, keep_cancellation, shielded
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.formats.text import printable
-from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation, shielded
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images import docker_config, registries
 from node.images.archive import DIGEST, ArchiveError, DiskRoom, get

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.archive import ArchivedImage, ArchiveError
 from node.images.attempts import NotPulledError, PullAttempts, is_unanswered, never_pulled, tell_present

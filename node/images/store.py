@@ -28,9 +28,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.files.directories import remove_tree
 from controlplane.base.formats.wording import some_of
-from controlplane.base.loop.cancellation import shielded
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.images.archive import ArchivedImage, ArchiveError, DiskRoom, get, open_archive
 from node.images.attempts import tell_present

@@ -19,7 +19,7 @@ from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.processes.process import LEVELS, setup_logging
 from controlplane.base.processes.signals import STOP_S, on_signals
 from controlplane.base.rand import SystemRand
-from controlplane.base.timing.failure_timings import PROGRESS_S
+from controlplane.base.timing.default_timeouts import PROGRESS_S
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient

@@ -17,7 +17,7 @@ from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
-from controlplane.base.timing.failure_timings import HUNG_S, PROGRESS_S
+from controlplane.base.timing.default_timeouts import HUNG_S, PROGRESS_S
 from controlplane.client.interface import ObjectSource
 from node.config import AgentConfig
 from node.exposition import families_text

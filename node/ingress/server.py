@@ -23,8 +23,8 @@ from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
 from multidict import CIMultiDict, CIMultiDictProxy
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.host.low_ports import on_host
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ObjectSource

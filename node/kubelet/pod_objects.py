@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.timing.failure_timings import refresh_interval_s
+from controlplane.base.timing.default_timeouts import refresh_interval_s
 from controlplane.client.informer import version_of
 from controlplane.kube.kinds import unwrap_any
 from controlplane.node_views.contents import CARRIED, POD_OBJECTS, TRUST_BUNDLES, CarriedKey

@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any
 
 from controlplane.base.clock import run_until_first
-from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.event_loop.cancellation import TaskGroup, keep_cancellation
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.kube.protections import demands_of, unmet
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus

@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 
 from controlplane.base.clock import run_until_first
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
 from node import metrics
 from node.kubelet.container_end import end_run

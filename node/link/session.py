@@ -34,10 +34,10 @@ import grpc
 
 from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.base.security.revocations import Revocations
-from controlplane.base.timing import failure_timings
+from controlplane.base.timing import default_timeouts
 from controlplane.base.timing.backoff import Backoff
 from controlplane.base.timing.patience import Patience, Stopwatch, within
 from controlplane.client.endpoints import PATIENT_CHANNEL_OPTIONS, EndpointPool
@@ -68,7 +68,7 @@ __all__ = ["GOODBYE_MAX_S", "AgentSession", "SessionEndedError", "SessionHandler
 log = logging.getLogger("quarterdeck.session")
 
 #: The usual time limits for the answer to a heartbeat, for a connection, for the Welcome message, and for statuses.
-SILENCE_MAX_S: Final = failure_timings.REPLICA_SILENT_S
+SILENCE_MAX_S: Final = default_timeouts.REPLICA_SILENT_S
 CONNECT_MAX_S: Final = 1.0
 WELCOME_MAX_S: Final = 2.0
 STATUS_ACK_MAX_S: Final = 5.0
@@ -87,7 +87,7 @@ RETRY_CAP_S: Final = 1.0
 #: The time between two checks of the node's conditions, and of the time limits while an answer is missing.
 _LOOK_S: Final = 0.5
 _STEP_S: Final = 1.2 * _LOOK_S
-_INTERVAL_S_MAX: Final = failure_timings.LEASE_RENEWAL_S
+_INTERVAL_S_MAX: Final = default_timeouts.LEASE_RENEWAL_S
 #: An agent of a large cluster waits at most this many slacks longer for a replica that is probably only busy.
 _BUSY_SLACKS: Final = 2
 
@@ -299,7 +299,7 @@ class AgentSession:
         longest_s = min(self._rare_heartbeats.limit_s(0.0, self._clock.monotonic()), _BUSY_SLACKS * self.slack_s)
         end_s = self._clock.monotonic() + longest_s
         while self._open is not None and self._open.trouble is _Trouble.SILENT and self._clock.monotonic() < end_s:
-            if self.silent_s >= (failure_timings.MOVING_SLACKS - 1) * self.slack_s:
+            if self.silent_s >= (default_timeouts.MOVING_SLACKS - 1) * self.slack_s:
                 return
             if await wait_event(self._leaving, self._clock, self._usual_s(_LOOK_S)):
                 return

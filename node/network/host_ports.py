@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.host.low_ports import on_host
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from controlplane.pb.k8s.core_v1_pb2 import ContainerPort, Pod, PodStatus
 from node.proxy.balancer import Balancer

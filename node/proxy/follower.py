@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import ClassVar, Final, Protocol
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ObjectSource

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.host import kernel
-from controlplane.base.loop.cancellation import keep_cancellation
 from node.runtime import control_groups, procs
 from node.runtime.base import STDERR, STDOUT, ContainerRuntimeError, ExecResult, ExecTimeoutError
 

@@ -20,8 +20,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 from controlplane.base.host import kernel, low_ports, subordinate_ids
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
 from controlplane.network.policy_gate import FOLDER_VARIABLE, policy_folder
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout, read_json, write_json

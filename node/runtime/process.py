@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.files.directories import remove_tree, unmount_below
 from controlplane.base.host import kernel, user_namespaces
-from controlplane.base.loop.cancellation import shielded
 from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
 from controlplane.kube.protections import Protection, demands_of

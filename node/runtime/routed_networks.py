@@ -25,7 +25,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.plan import POD_LINKS
 from controlplane.pb.k8s.core_v1_pb2 import Pod

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput, ExecStart
 from node.runtime import logs
 from node.runtime.base import STDERR, Command, ContainerRuntimeError, ContainerState, Runtime

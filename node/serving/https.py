@@ -17,7 +17,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.client.reviews import ReviewError, Reviews, Subject
 from controlplane.transport.ports.exposition import SharedRendering, metrics_text
 from controlplane.transport.ports.http import set_up_runner

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from node.kubelet.consumption import has_ended
 from node.kubelet.pods import NodePods
 from node.kubelet.usage import UsageMeter

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.event_loop.cancellation import despite_cancellation
 from controlplane.base.files.directories import is_mounted
 from controlplane.base.files.presence import glob
-from controlplane.base.loop.cancellation import despite_cancellation
 from node.layout import Layout
 from node.rules.environment import ContainerConfigError
 from node.runtime.helper.linux import NOEXEC, NOSUID, mount

@@ -18,10 +18,10 @@ from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import column_path, documents, structural
 from controlplane.node_views import pod_objects, topics
 from controlplane.node_views import policies as view_policies
+from controlplane.qd.cli_common import manifests
 from controlplane.qd.console import server as console
 from controlplane.qd.console import workload as console_lists
 from controlplane.qd.machine.movable import frames as address_frames
-from controlplane.qd.terminal import manifests
 from controlplane.raft import core, spacing
 from controlplane.replica import diagnosis_metrics, manager_process
 from controlplane.rest import aggregator, flow, relay

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.base.errors import CorruptStateError, RemovedError, StorageError
-from controlplane.base.loop.long_steps import LONG_S
+from controlplane.base.event_loop.long_steps import LONG_S
 from controlplane.base.processes.options import Retention
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.calls import Caller, LeaderGuard
@@ -27,7 +27,7 @@ from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.core import Core, Ready
 from controlplane.raft.replica import Replica
-from controlplane.raft.timeouts import Processor
+from controlplane.raft.timeout_stretching import Processor
 from controlplane.raft.types import Member, RaftRole
 from controlplane.store.auth import ROOT
 from controlplane.store.store import Store

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from greenlet import greenlet
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.store import Store
 from tests.sim.checks import CheckedStore

@@ -1,4 +1,4 @@
-"""No cleanup can replace a cancellation with its own error. See ``controlplane.base.loop.cancellation``."""
+"""No cleanup can replace a cancellation with its own error. See ``controlplane.base.event_loop.cancellation``."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def test_the_search_finds_only_risky_cleanups(source: str, lines: list[int]) -> 
 
 
 def test_every_cleanup_that_can_fail_keeps_a_cancellation() -> None:
-    names = set(modules("controlplane", "node", "chaos", "quarterdeck")) - {"controlplane/base/loop/cancellation.py"}
+    names = set(modules("controlplane", "node", "chaos", "quarterdeck")) - {
+        "controlplane/base/event_loop/cancellation.py"
+    }
     sources = {name: (ROOT / name).read_text() for name in sorted(names)}
     found = [f"{name}:{line}" for name, text in sources.items() if "await" in text for line in risky_lines(text)]
-    assert found == [], "use keep_cancellation or TaskGroup of controlplane.base.loop.cancellation"
+    assert found == [], "use keep_cancellation or TaskGroup of controlplane.base.event_loop.cancellation"

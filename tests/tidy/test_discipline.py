@@ -27,7 +27,7 @@ ALLOWED = (
     "controlplane/qd/cli/",
     "controlplane/qd/local_cluster/",
     "controlplane/qd/procedures/",
-    "controlplane/qd/terminal/",
+    "controlplane/qd/cli_common/",
     "controlplane/local/",
     "controlplane/qd/machine/unit.py",
     "controlplane/recovery/gateway/repository.py",  # threads of a separate process, which cannot await a Clock

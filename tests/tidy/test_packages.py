@@ -12,7 +12,7 @@ SOURCES = ("controlplane", "node", "chaos", "tools")
 ON_REAL_CLUSTERS = {
     "e2e/test_endpoints.py": "base etcd replica",
     "e2e/test_kubectl.py": "api controllers kube manager rest scheduler",
-    "e2e/test_local.py": "qd cli diagnosis local local_cluster procedures terminal",
+    "e2e/test_local.py": "qd cli diagnosis local local_cluster procedures cli_common",
     "e2e/test_machines.py": "machine network node_views",
     "e2e/test_old_access.py": "old_access",
     "e2e/test_owner_commands.py": "console doctor forecast rebalance",

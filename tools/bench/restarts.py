@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import grpc
 
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.transport.channel import credentials_now
 from tools.bench.context import BenchContext

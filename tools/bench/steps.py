@@ -23,7 +23,7 @@ import grpc
 
 import quarterdeck
 from controlplane.base.clock import SystemClock
-from controlplane.base.loop.long_steps import LONG_S, work_of
+from controlplane.base.event_loop.long_steps import LONG_S, work_of
 from controlplane.base.processes.process import GcTuning
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from tools.bench.definitions import GROUP, definition

@@ -23,7 +23,7 @@ from rich.console import Console
 
 from chaos.tracebacks import LogReader, summary, unexpected_errors
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.qd.local_cluster.etcd import snapshot_program
 from tools.bench.peers import OURS, PEER
 from tools.drill.beside import BOTH, beside_etcd, drill_of

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from chaos.cluster.observe import processes_of_pods
 from controlplane.base.errors import QuarterdeckError
+from controlplane.qd.cli_common.example_files import examples_folder
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.spec import ARCHIVE, plan
-from controlplane.qd.terminal.example_files import examples_folder
 from tools.bench.load import fill
 from tools.harness.cluster import ClusterUnderTest
 from tools.harness.waiting import until

@@ -21,7 +21,7 @@ from controlplane.api.patches.json_patch import FailedTestError, json_patch
 from controlplane.api.registry import Kind
 from controlplane.api.request import Request
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.errors import ApiError, FieldCause
 from controlplane.kube.regex import Steps

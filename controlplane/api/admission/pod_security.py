@@ -32,7 +32,7 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import BACKUP_HOOK, MIRROR_ANNOTATION

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.kind import Kind
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.documents import load_json
 from controlplane.kube.encoding.structural import pruned
 from controlplane.kube.errors import ApiError

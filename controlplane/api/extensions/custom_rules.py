@@ -34,7 +34,7 @@ from controlplane.api.cel.types import (
     Optional,
     Type,
 )
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.encoding.structural import WHOLE
 from controlplane.kube.errors import FieldCause

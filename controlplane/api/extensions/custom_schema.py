@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from controlplane.api.extensions.custom_objects import validate_embedded
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.formats import is_known_format
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.encoding.schema import Schema

@@ -32,8 +32,8 @@ from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Tick
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.gaps import Gap
 from controlplane.base.limits import MIB
-from controlplane.base.loop.gaps import Gap
 from controlplane.base.rand import Rand
 from controlplane.base.security.identity import NODES
 from controlplane.base.timing.rate import TokenBucket

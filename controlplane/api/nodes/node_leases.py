@@ -17,7 +17,7 @@ from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.rand import Rand
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.pb.etcd import rpc_pb2 as etcd

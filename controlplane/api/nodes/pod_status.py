@@ -20,7 +20,7 @@ from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.security.identity import NODE_PREFIX, NODES
 from controlplane.base.timing.backoff import Backoff
 from controlplane.kube.calls import ResourceCalls

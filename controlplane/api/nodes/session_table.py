@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.api.nodes.observed_delays import NEGLIGIBLE_S, ObservedDelays
-from controlplane.base.timing.failure_timings import (
+from controlplane.base.timing.default_timeouts import (
     KUBELET_LEASE_S,
     NODE_DEAD_AFTER_S,
     NODE_HEARTBEAT_S,

@@ -45,11 +45,11 @@ from controlplane.api.nodes.session_table import SessionTable
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.base.security.identity import Identity
 from controlplane.base.security.revocations import Revocations
-from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.timing.default_timeouts import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.base.timing.patience import Stopwatch
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 
 from controlplane.api.ownership.fields import ChangedFields, Fields, Path, path_of, step_text
 from controlplane.base.byte_limited_cache import ByteLimitedCache
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.documents import DEPTH_MAX
 from controlplane.pb.k8s.meta_v1_pb2 import ManagedFieldsEntry, ObjectMeta
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 
 from controlplane.api.ownership.fields import is_atomic, list_keys
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.presence import is_inlined
 from controlplane.kube.encoding.schema import Schema
 

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.documents import DEPTH_MAX
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 

@@ -17,7 +17,7 @@ from controlplane.api.ownership.go_values import go_values, schema_of
 from controlplane.api.patches.server_side_apply import check_conflicts
 from controlplane.api.registry import built_in
 from controlplane.api.stored.conversion import Converter
-from controlplane.base.loop.cooperative import call_cooperatively
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.kube.encoding.originals import without_metadata
 from controlplane.kube.errors import ApiError
 

@@ -19,7 +19,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.patches.patch import without_nulls
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.errors import bad_request
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from controlplane.api.extensions.custom_schema import check_custom_schema, schema_warnings
 from controlplane.api.rules.webhook_clients import validate_review_versions, validate_service, validate_url
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
 from controlplane.kube.encoding.unstructured import set_fields

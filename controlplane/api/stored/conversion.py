@@ -23,8 +23,8 @@ from controlplane.api.kind import Conversion, Kind
 from controlplane.api.stored import storage, versions
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import call_cooperatively, let_others_run
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cooperative import call_cooperatively, let_others_run
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.encoding.unstructured import from_values, to_stored, to_values
 from controlplane.kube.errors import ApiError, UnreadableError

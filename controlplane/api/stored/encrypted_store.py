@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from controlplane.api.stored.storage import ClosedError, closed_value, is_closed
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively, in_steps
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively, in_steps
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.store.kv import KVStore, PatientCaller

@@ -28,9 +28,9 @@ from controlplane.api.stored.unreadable import UnreadableValue, incomplete_list,
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.limits import LIST_PAGE_MAX
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_request
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.kv import KVStore

@@ -21,8 +21,8 @@ from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.unreadable import read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.limits import TXN_OPS_MAX
-from controlplane.base.loop.cooperative import call_cooperatively
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import (
     ApiError,

@@ -37,7 +37,7 @@ from controlplane.api.stored.selectors import (
 from controlplane.api.stored.unreadable import UnreadableValue, read_listed
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import Event

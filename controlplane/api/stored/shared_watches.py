@@ -23,7 +23,7 @@ from controlplane.api.stored.places import ObjectKeys
 from controlplane.api.stored.selectors import Term, field_readers, terms_of
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively, wake_in_turn
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively, wake_in_turn
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import Event
 from controlplane.store.kv import KVStore

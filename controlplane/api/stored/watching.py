@@ -21,7 +21,7 @@ from controlplane.api.stored.shared_watches import SharedWatches
 from controlplane.api.stored.unreadable import is_omissible
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, UnavailableError, bad_request
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as etcd

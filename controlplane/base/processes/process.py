@@ -23,10 +23,10 @@ from typing import Any, Final
 from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.base.clock import Clock, until_tick_s
+from controlplane.base.event_loop.long_steps import LongSteps
 from controlplane.base.files.log_files import rotate_own_log
 from controlplane.base.formats.text import printable
 from controlplane.base.host.system import is_linux
-from controlplane.base.loop.long_steps import LongSteps
 
 LEVELS = ("debug", "info", "warning", "error")
 

@@ -14,8 +14,8 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from typing import BinaryIO, Final
 
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 from controlplane.base.host.kernel import memfd_create
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
 
 __all__ = ["run_program"]
 

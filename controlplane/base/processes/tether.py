@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 
 __all__ = ["TetheredProgram", "tethered"]
 

@@ -1,5 +1,5 @@
 """How long to wait, and how often to try.
 
-``failure_timings`` has the times of all failure detectors, and ``patience`` the rule by which they grow while a party
+``default_timeouts`` has the times of all failure detectors, and ``patience`` the rule by which they grow while a party
 is slow. ``backoff`` spaces retries, and ``rate`` is a token bucket.
 """

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.base.timing.failure_timings import CROWDED_MOVE_S, NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.timing.default_timeouts import CROWDED_MOVE_S, NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.controllers.backups.inventory import version_of
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
 from controlplane.kube.backups import (

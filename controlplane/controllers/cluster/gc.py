@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.client.caches import Cache
 from controlplane.client.interface import NotFoundError
 from controlplane.controllers.base import Controller, Environment

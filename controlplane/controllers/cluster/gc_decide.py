@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from controlplane.base.loop.cooperative import Parts
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, OwnerReference
 
 __all__ = [

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.expectations import Expectations

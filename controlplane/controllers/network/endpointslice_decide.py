@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from controlplane.base.loop.cooperative import Parts
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.controllers.ownership import controller_reference
 from controlplane.kube.names import check_label_key
 from controlplane.kube.objects import node_is_ready, pod_is_finished, pod_is_ready

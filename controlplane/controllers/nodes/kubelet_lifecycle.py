@@ -9,7 +9,7 @@ from typing import Final
 
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.timing.rate import TokenBucket
 from controlplane.client.interface import ApiError, ConflictError, FencedError
 from controlplane.controllers.base import Controller, Environment

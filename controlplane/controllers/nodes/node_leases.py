@@ -13,7 +13,7 @@ from typing import Final
 from controlplane.api.nodes.node_leases import LEASES_PER_WRITE, NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import until_tick_s
-from controlplane.base.timing.failure_timings import LEASE_RENEWAL_S
+from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S
 from controlplane.client.interface import ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, is_heard

@@ -22,7 +22,7 @@ from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.api.stored.objects import kv_errors
 from controlplane.base.clock import until_tick_s
-from controlplane.base.loop.cooperative import Parts, run_cooperatively
+from controlplane.base.event_loop.cooperative import Parts, run_cooperatively
 from controlplane.base.timing.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment

@@ -58,9 +58,9 @@ from typing import Final
 from controlplane.api.lifecycle import has_ordinal
 from controlplane.api.nodes.node_leases import SeenLease
 from controlplane.api.nodes.session_table import NodeContact
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.base.loop.cooperative import Parts
-from controlplane.base.timing import failure_timings
+from controlplane.base.timing import default_timeouts
 from controlplane.kube.objects import STOPPED_ANNOTATION, SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
 from controlplane.kube.pod_mobility import is_interchangeable, lost_mark
 from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s, tolerates
@@ -105,7 +105,7 @@ _NOT_READY: Final = {_NO_NEW_PODS, NOT_READY_TAINT}
 _NO_PODS_WHILE_UNREACHABLE: Final = (UNREACHABLE_TAINT[0], "NoSchedule")
 _OURS: Final = {SUSPECT_TAINT, UNREACHABLE_TAINT, _NO_PODS_WHILE_UNREACHABLE} | _NOT_READY
 #: How long a node is alive after another program has renewed its Lease, as in Kubernetes.
-LEASE_GRACE_S: Final = failure_timings.KUBELET_LEASE_S
+LEASE_GRACE_S: Final = default_timeouts.KUBELET_LEASE_S
 #: The reason in the conditions of a node that has not been heard since a restore. It tells this to the next leader.
 _AWAITED: Final = "NotHeardSinceRestore"
 
@@ -138,13 +138,13 @@ class LifecycleConfig:
     """
 
     reopen_grace_s: float = 0.5
-    missed_s: float = failure_timings.NODE_SUSPECT_S
+    missed_s: float = default_timeouts.NODE_SUSPECT_S
     replica_stale_s: float = 1.0
     replica_grace_s: float = 3.5
     late_grace_s: float = 5.0
     leader_grace_s: float = 4.0
-    goodbye_grace_s: float = failure_timings.KUBELET_LEASE_S
-    not_ready_after_s: float = failure_timings.NODE_DEAD_AFTER_S
+    goodbye_grace_s: float = default_timeouts.KUBELET_LEASE_S
+    not_ready_after_s: float = default_timeouts.NODE_DEAD_AFTER_S
     down_fraction: float = 0.55
     return_grace_s: float = 5.0
     restore_grace_s: float = 600.0
@@ -303,7 +303,7 @@ def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> 
         return contact.broken_since_s + config.goodbye_grace_s, Cause.GOODBYE
     if contact.fell_silent and contact.last_seen_s is not None:
         return contact.last_seen_s + config.missed_s + contact.slack_s, Cause.SILENT
-    moving_s = failure_timings.MOVING_SLACKS * contact.slack_s
+    moving_s = default_timeouts.MOVING_SLACKS * contact.slack_s
     if contact.broken_since_s is not None:
         # The agent has noticed the failure already, which takes a slack.
         return contact.broken_since_s + config.reopen_grace_s + moving_s - contact.slack_s, Cause.SESSION_BROKE
@@ -390,7 +390,7 @@ def decide(
     cut_off = down > most and not confirmed
     slack_s = next((case.contact.slack_s for case in cases if case.contact is not None), 0.0)
     brake = cut_off or (
-        cut_off_s is not None and now_s - cut_off_s < config.return_grace_s + failure_timings.MOVING_SLACKS * slack_s
+        cut_off_s is not None and now_s - cut_off_s < config.return_grace_s + default_timeouts.MOVING_SLACKS * slack_s
     )
     unable = sum(1 for case in open_cases if case.verdict.health is NodeHealth.NOT_READY)
     intents: list[Intent] = []

@@ -22,7 +22,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from controlplane.base.timing.failure_timings import BAD_DISK_EVICTION_S
+from controlplane.base.timing.default_timeouts import BAD_DISK_EVICTION_S
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT, given_up_after_s

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from controlplane.api.rules.apps import default_daemon_set
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import delay_for_size_s, keeps_spec
 from controlplane.controllers.ownership import controller_of, is_a

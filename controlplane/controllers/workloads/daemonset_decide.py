@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from controlplane.api.rules.apps import template_generation
-from controlplane.base.loop.cooperative import Parts
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.controllers.nodes.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.controllers.workloads.replicaset_decide import pod_of
 from controlplane.controllers.workloads.revisions import HASH_LABEL

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.batch import CONTROLLER, CONTROLLER_UID, default_job
 from controlplane.api.rules.job_status import INDEXED, condition_of
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.client.interface import ConflictError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import delay_for_size_s, keeps_spec

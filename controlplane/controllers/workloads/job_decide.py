@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from controlplane.api.rules.job_status import INDEXED, condition_of
-from controlplane.base.loop.cooperative import Parts
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.base.timing.backoff import doubled
 from controlplane.controllers.workloads.job_count_decide import (
     FINALIZER,

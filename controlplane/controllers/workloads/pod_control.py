@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.client.caches import Cache
 from controlplane.client.informer import version_of
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
-from controlplane.base.loop.cooperative import share_loop
+from controlplane.base.event_loop.cooperative import share_loop
 from controlplane.base.processes.options import parse_duration_s
 from controlplane.controllers.autoscaler_settings import SYNC_PERIOD_MAX_S, SYNC_PERIOD_MIN_S, AutoscalerSettings
 from controlplane.controllers.base import Controller, Environment

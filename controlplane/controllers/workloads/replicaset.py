@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import Gathering, delay_for_size_s, keeps_spec

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from controlplane.base.loop.cooperative import Parts
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.controllers.ownership import controller_of, controller_reference, selector_of
 from controlplane.controllers.workloads.spread_decide import NO_SURROUNDINGS, Surroundings, keep_spread
 from controlplane.kube.labels import compile_selector

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from controlplane.base.loop.cooperative import Parts
+from controlplane.base.event_loop.cooperative import Parts
 from controlplane.kube.labels import Labels, compile_spread_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodTemplateSpec, TopologySpreadConstraint
 

@@ -21,9 +21,9 @@ from typing import Any, Final, NoReturn
 import yaml
 
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.formats.text import TextError, decode_text
-from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.yaml_limits import check_yaml
 from controlplane.kube.errors import ApiError, bad_request
 

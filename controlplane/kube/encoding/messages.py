@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.kube.encoding.jsonpb import VALUES_MAX, MessageReader, to_json
 from controlplane.kube.encoding.originals import copy_of, type_errors
 from controlplane.kube.encoding.presence import leave_out_empty

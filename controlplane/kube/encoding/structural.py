@@ -19,7 +19,7 @@ from fractions import Fraction
 from itertools import islice
 from typing import Any, Final
 
-from controlplane.base.loop.cooperative import is_cooperative, let_others_run
+from controlplane.base.event_loop.cooperative import is_cooperative, let_others_run
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DEPTH_MAX
 from controlplane.kube.encoding.formats import has_format

@@ -15,8 +15,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.base.formats.json_limits import STORED_DEPTH_MAX, parse_json
-from controlplane.base.loop.cooperative import let_others_run
 from controlplane.kube.encoding.documents import load_json, sorted_json
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, to_json

@@ -1,6 +1,6 @@
 """The commands of ``qd``: their options, help and output. Long sequences of steps are in ``qd.procedures``.
 
-The result goes to standard output and can be piped. Progress and messages go to standard error. ``terminal.options``
+The result goes to standard output and can be piped. Progress and messages go to standard error. ``cli_common.options``
 has the conventions of all commands, and ``docs/reference/exit-codes.md`` their exit codes.
 
 Start with ``main``, which lists each command with its module. The other modules are no commands:

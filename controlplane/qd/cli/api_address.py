@@ -7,15 +7,15 @@ from collections.abc import Sequence
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.processes.options import split_address
 from controlplane.client import EtcdClient, GrpcClient
+from controlplane.qd.cli_common.common import coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.options import destructive_options, may_proceed, output_option, print_report
 from controlplane.qd.machine.api_address import is_movable, load_address, replace_address
 from controlplane.qd.machine.movable.stored import add_address, load_addresses, remove_address
 from controlplane.qd.machine.settings import MachineSettings
 from controlplane.qd.procedures.address_checks import NOT_TAKEN, check_free, is_taken_up, users_of_addresses
-from controlplane.qd.terminal.common import coroutine, err, fail, settings_of
-from controlplane.qd.terminal.options import destructive_options, may_proceed, output_option, print_report
 from controlplane.transport.tls import Reloader
 
 __all__ = ["api_address"]

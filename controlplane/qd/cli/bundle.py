@@ -35,12 +35,12 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Event, Secret
 from controlplane.qd.cli.status import ClusterStatus
 from controlplane.qd.cli.timeline import read_timeline, timeline_text
+from controlplane.qd.cli_common.cluster_status import gather
+from controlplane.qd.cli_common.common import CliSettings, err
 from controlplane.qd.doctor.redaction import Redactor
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine import unit
 from controlplane.qd.machine.settings import MachineSettings
-from controlplane.qd.terminal.cluster_status import gather
-from controlplane.qd.terminal.common import CliSettings, err
 
 __all__ = ["write_bundle"]
 

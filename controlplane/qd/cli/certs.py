@@ -20,6 +20,9 @@ from controlplane.client.members_client import MembersClient
 from controlplane.kube.backups import moment_text
 from controlplane.local.pki import ADMIN, IssuedCertificate, Pki
 from controlplane.qd.cli.global_options import given_namespace
+from controlplane.qd.cli_common.common import CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.qd.cli_common.options import Seconds, destructive_options, may_proceed, output_option
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of, save, servers_of, shared_address
 from controlplane.qd.machine.api_address import load_address
@@ -30,9 +33,6 @@ from controlplane.qd.machine.settings import MachineSettings, has_authority_key
 from controlplane.qd.procedures.local_sharing import share_local_cluster
 from controlplane.qd.procedures.revocation import Holder, revoke_in_cluster
 from controlplane.qd.procedures.user_roles import bind_role, namespace_of_role
-from controlplane.qd.terminal.common import CliSettings, coroutine, err, find_folder, settings_of
-from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["certs"]
 

@@ -9,7 +9,7 @@ from controlplane.client import ApiError, NotFoundError
 from controlplane.kube.objects import AGENT_HTTP_PORT
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.qd.cli.objects import ObjectQuery
-from controlplane.qd.terminal.common import CliSettings, err
+from controlplane.qd.cli_common.common import CliSettings, err
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient

@@ -11,9 +11,9 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.base.formats.text import printable
 from controlplane.qd.cli.objects import Found, ObjectPrinter, ObjectQuery
-from controlplane.qd.terminal.common import coroutine, err, settings_of
-from controlplane.qd.terminal.kinds import KindType, discover, kind_of, targets
-from controlplane.qd.terminal.options import namespace_option, output_option, print_json
+from controlplane.qd.cli_common.common import coroutine, err, settings_of
+from controlplane.qd.cli_common.kinds import KindType, discover, kind_of, targets
+from controlplane.qd.cli_common.options import namespace_option, output_option, print_json
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient

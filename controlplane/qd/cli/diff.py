@@ -16,9 +16,7 @@ from controlplane.base.formats.text import printable
 from controlplane.client import ApiError, UnavailableError
 from controlplane.qd.cli.global_options import given_namespace
 from controlplane.qd.cli.recovery_options import encryption_option, source_options
-from controlplane.qd.procedures.save_snapshot import save_snapshot
-from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
-from controlplane.qd.terminal.common import (
+from controlplane.qd.cli_common.common import (
     EXIT_REFUSED,
     EXIT_USAGE,
     CliSettings,
@@ -28,6 +26,8 @@ from controlplane.qd.terminal.common import (
     fail,
     settings_of,
 )
+from controlplane.qd.procedures.save_snapshot import save_snapshot
+from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import Contents, Difference, ObjectId, contents_of, differences
 

@@ -14,13 +14,13 @@ from controlplane.base.formats.text import printable
 from controlplane.base.formats.wording import counted
 from controlplane.base.processes.options import split_address
 from controlplane.qd.cli.bundle import write_bundle
+from controlplane.qd.cli_common.common import EXIT_REFUSED, CliSettings, coroutine, err, fail, find_folder, settings_of
+from controlplane.qd.cli_common.options import output_option, print_report
 from controlplane.qd.doctor.check import CheckReport, Host, MachineRole
 from controlplane.qd.doctor.checkup import check_up, role_of_machine
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.newcomer import entrance_at
 from controlplane.qd.machine.settings import PORT, default_folder
-from controlplane.qd.terminal.common import EXIT_REFUSED, CliSettings, coroutine, err, fail, find_folder, settings_of
-from controlplane.qd.terminal.options import output_option, print_report
 
 __all__ = ["doctor"]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.terminal.example_files import EXAMPLES, examples_folder
-from controlplane.qd.terminal.included_files import write_files
+from controlplane.qd.cli_common.example_files import EXAMPLES, examples_folder
+from controlplane.qd.cli_common.included_files import write_files
 
 __all__ = ["examples"]
 

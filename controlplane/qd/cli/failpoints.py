@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from controlplane.base.failpoints import FAILPOINTS, VARIABLE
-from controlplane.qd.terminal.options import output_option, print_json
+from controlplane.qd.cli_common.options import output_option, print_json
 
 __all__ = ["failpoints"]
 

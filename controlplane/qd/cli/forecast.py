@@ -22,11 +22,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.formats.text import printable
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.qd.cli.status import ask_replicas
-from controlplane.qd.forecast.majority import VotingReplicas
-from controlplane.qd.forecast.objects import ClusterObjects, read_objects
-from controlplane.qd.forecast.predict import predict, predict_cooperatively
-from controlplane.qd.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
-from controlplane.qd.terminal.common import (
+from controlplane.qd.cli_common.common import (
     EXIT_REFUSED,
     EXIT_UNREACHABLE,
     Client,
@@ -36,6 +32,10 @@ from controlplane.qd.terminal.common import (
     fail,
     settings_of,
 )
+from controlplane.qd.forecast.majority import VotingReplicas
+from controlplane.qd.forecast.objects import ClusterObjects, read_objects
+from controlplane.qd.forecast.predict import predict, predict_cooperatively
+from controlplane.qd.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
 
 __all__ = ["announce_drain", "forecast", "lines"]
 

@@ -12,10 +12,10 @@ from controlplane.base.errors import Code, ConfigError
 from controlplane.client import ExpiredError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo
 from controlplane.qd.cli.objects import Found, ObjectPrinter, ObjectQuery, listing_order
-from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.terminal.kinds import KindType, discover, discover_with_gaps, kind_of, targets
-from controlplane.qd.terminal.options import all_namespaces_option, namespace_option, output_option, print_report
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.kinds import KindType, discover, discover_with_gaps, kind_of, targets
+from controlplane.qd.cli_common.options import all_namespaces_option, namespace_option, output_option, print_report
+from controlplane.qd.cli_common.tables import table
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient

@@ -29,9 +29,9 @@ from controlplane.qd.cli.global_options import (
     is_typed,
 )
 from controlplane.qd.cli.global_rules import RULES, is_reading
-from controlplane.qd.terminal.common import EXIT_USAGE, err, fail, settings_of
-from controlplane.qd.terminal.empty_values import is_empty, refuse_empty
-from controlplane.qd.terminal.folder_endpoints import names_other_cluster
+from controlplane.qd.cli_common.common import EXIT_USAGE, err, fail, settings_of
+from controlplane.qd.cli_common.empty_values import is_empty, refuse_empty
+from controlplane.qd.cli_common.folder_endpoints import names_other_cluster
 
 __all__ = ["checked", "decision_for"]
 

@@ -10,7 +10,7 @@ from typing import Final, Literal
 import click
 from click.core import ParameterSource
 
-from controlplane.qd.terminal.common import settings_of
+from controlplane.qd.cli_common.common import settings_of
 
 __all__ = [
     "HONOURED",

@@ -26,10 +26,10 @@ from controlplane.qd.cli.global_options import (
     decide,
     is_typed,
 )
+from controlplane.qd.cli_common.common import find_folder, settings_of
+from controlplane.qd.cli_common.folder_endpoints import addresses_of, endpoints_in
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.spec import plan
-from controlplane.qd.terminal.common import find_folder, settings_of
-from controlplane.qd.terminal.folder_endpoints import addresses_of, endpoints_in
 
 __all__ = ["AS_IN_KUBECTL", "RULES", "is_reading"]
 

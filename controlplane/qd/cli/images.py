@@ -15,10 +15,10 @@ import click
 from rich.filesize import decimal
 
 from controlplane.base.errors import ConfigError
+from controlplane.qd.cli_common.common import coroutine, fail, find_folder, settings_of
+from controlplane.qd.cli_common.options import destructive_options, may_proceed, output_option, print_report
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.machine.settings import default_folder
-from controlplane.qd.terminal.common import coroutine, fail, find_folder, settings_of
-from controlplane.qd.terminal.options import destructive_options, may_proceed, output_option, print_report
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["images"]
 

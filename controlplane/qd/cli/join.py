@@ -30,6 +30,7 @@ from controlplane.qd.cli.server import (
     until_stopped,
     update_running,
 )
+from controlplane.qd.cli_common.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.qd.doctor.checkup import warn_about_machine
 from controlplane.qd.machine import life
 from controlplane.qd.machine.cluster import ClusterClient
@@ -52,7 +53,6 @@ from controlplane.qd.machine.running import MachineProcesses
 from controlplane.qd.machine.settings import MachineSettings, own_name, pki_of, split_options
 from controlplane.qd.machine.tokens import JoinToken
 from controlplane.qd.machine.unit import check_unit, install, is_installed, is_run_by_systemd
-from controlplane.qd.terminal.common import EXIT_INTERRUPTED, coroutine, err, fail
 
 __all__ = ["continue_as", "join", "survives"]
 

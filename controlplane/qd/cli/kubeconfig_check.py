@@ -21,10 +21,10 @@ from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusRequest
 from controlplane.pb.quarterdeck.v1.operator_pb2_grpc import OperatorStub
 from controlplane.qd.cli.global_options import command_name
 from controlplane.qd.cli.global_rules import AS_IN_KUBECTL, is_reading
+from controlplane.qd.cli_common.common import EXIT_USAGE, CliSettings, err, fail, find_folder, settings_of
+from controlplane.qd.cli_common.folder_endpoints import addresses_of
+from controlplane.qd.cli_common.kubeconfig import CurrentContext, current_context
 from controlplane.qd.machine.settings import default_folder
-from controlplane.qd.terminal.common import EXIT_USAGE, CliSettings, err, fail, find_folder, settings_of
-from controlplane.qd.terminal.folder_endpoints import addresses_of
-from controlplane.qd.terminal.kubeconfig import CurrentContext, current_context
 from controlplane.transport.channel import new_channel
 from controlplane.transport.tls import Reloader
 

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from controlplane.base.host.system import exit_unless_linux, is_linux
-from controlplane.qd.terminal.empty_values import refuse_empty
+from controlplane.qd.cli_common.empty_values import refuse_empty
 
 __all__ = ["LazyGroup"]
 
@@ -74,7 +74,7 @@ class LazyGroup(click.Group):
         if name in self._linux_only and not ctx.resilient_parsing:
             exit_unless_linux(f"{ctx.command_path} {name}")
         if ctx.resilient_parsing and command is not None:  # the shell is completing a word
-            from controlplane.qd.terminal.candidates import add_completion
+            from controlplane.qd.cli_common.candidates import add_completion
 
             add_completion(command)
         elif command is not None:

@@ -15,10 +15,10 @@ from rich.text import Text
 
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.formats.text import printable
+from controlplane.qd.cli_common.common import CliSettings
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.console.live_view import live_view
 from controlplane.qd.console.machine import state_of
-from controlplane.qd.terminal.common import CliSettings
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["follow", "line", "screen"]
 

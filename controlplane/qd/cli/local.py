@@ -17,6 +17,10 @@ from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.qd.cli.recovery_options import old_access_option
+from controlplane.qd.cli_common.common import CliSettings, coroutine, err, settings_of
+from controlplane.qd.cli_common.example_files import ExampleFile
+from controlplane.qd.cli_common.options import Seconds, destructive_options, may_proceed, output_option, print_report
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.local_cluster import etcdctl, hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
@@ -27,10 +31,6 @@ from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.bring_up import bring_up
 from controlplane.qd.procedures.old_access import decide_for_local
 from controlplane.qd.procedures.waiting import POLL_S
-from controlplane.qd.terminal.common import CliSettings, coroutine, err, settings_of
-from controlplane.qd.terminal.example_files import ExampleFile
-from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option, print_report
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["local"]
 
@@ -179,7 +179,7 @@ async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
     console = Console(highlight=False, soft_wrap=True, markup=False, emoji=False)
     scoped = CliSettings(tuple(cluster.spec.endpoints), cluster.root)
     from controlplane.qd.cli.status import render
-    from controlplane.qd.terminal.cluster_status import gather
+    from controlplane.qd.cli_common.cluster_status import gather
 
     shared = await shared_address(cluster, timeout_s=_SHARED_START_S)
     kubeconfig = write_kubeconfig(cluster, shared)  # before any output, because a pipe such as `| head` may close

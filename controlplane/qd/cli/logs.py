@@ -13,9 +13,9 @@ from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.qd.cli.get import list_all
-from controlplane.qd.terminal.common import Client, coroutine, err, settings_of
-from controlplane.qd.terminal.kinds import PodType, kind_of, targets
-from controlplane.qd.terminal.options import namespace_option
+from controlplane.qd.cli_common.common import Client, coroutine, err, settings_of
+from controlplane.qd.cli_common.kinds import PodType, kind_of, targets
+from controlplane.qd.cli_common.options import namespace_option
 
 __all__ = ["logs"]
 

@@ -19,7 +19,7 @@ import click
 from controlplane.base.files.whole_writes import buffer_stdout
 from controlplane.qd.cli.hidden_arguments import hide_secrets
 from controlplane.qd.cli.lazy import LazyGroup
-from controlplane.qd.terminal.options import offer_namespaces
+from controlplane.qd.cli_common.options import offer_namespaces
 
 __all__ = ["cli", "main"]
 
@@ -174,7 +174,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
 @click.pass_context
 def cli(context: click.Context, /, **said: Any) -> None:
     """Quarterdeck: a Raft-replicated, highly available control plane in the shape of Kubernetes."""
-    from controlplane.qd.terminal.common import CliSettings
+    from controlplane.qd.cli_common.common import CliSettings
 
     context.obj = CliSettings.said(context.obj, **said)
 

@@ -18,9 +18,15 @@ from controlplane.client.interface import ApiError
 from controlplane.client.members_client import MembersClient
 from controlplane.client.operator_client import OperatorClient
 from controlplane.pb.etcd import rpc_pb2
-from controlplane.qd.terminal.common import CliSettings, coroutine, err, fail, settings_of
-from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option, text_as_progress
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.common import CliSettings, coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.options import (
+    Seconds,
+    destructive_options,
+    may_proceed,
+    output_option,
+    text_as_progress,
+)
+from controlplane.qd.cli_common.tables import table
 
 __all__ = ["MemberRow", "leader", "member"]
 

@@ -12,10 +12,10 @@ from controlplane.kube.backups import claim_of
 from controlplane.kube.objects import queue_key
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.qd.cli_common.common import Client, coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.options import Seconds, confirm, context_note, destructive_options
 from controlplane.qd.procedures.eviction import NodeEviction, is_daemon, is_replaced, pods_of_node
 from controlplane.qd.procedures.volumes.move import check_movable, move_living, volumes_on
-from controlplane.qd.terminal.common import Client, coroutine, err, fail, settings_of
-from controlplane.qd.terminal.options import Seconds, confirm, context_note, destructive_options
 
 __all__ = ["cordon", "drain", "uncordon"]
 

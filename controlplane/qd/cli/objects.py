@@ -12,8 +12,8 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.kube.kinds import KindInfo
-from controlplane.qd.terminal.kinds import label_of
-from controlplane.qd.terminal.tables import Table
+from controlplane.qd.cli_common.kinds import label_of
+from controlplane.qd.cli_common.tables import Table
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient

@@ -24,12 +24,7 @@ from controlplane.client.operator_client import OperatorClient
 from controlplane.local.pki import Pki
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.qd.cli.prometheus_config import DASHBOARD, RULES, SERVER_NAME, Discovery, configuration
-from controlplane.qd.local_cluster import hints
-from controlplane.qd.local_cluster import prometheus as local_prometheus
-from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.local_cluster.prometheus import PROMETHEUS
-from controlplane.qd.machine.api_address import load_address
-from controlplane.qd.terminal.common import (
+from controlplane.qd.cli_common.common import (
     EXIT_UNREACHABLE,
     CliSettings,
     coroutine,
@@ -38,7 +33,12 @@ from controlplane.qd.terminal.common import (
     find_folder,
     settings_of,
 )
-from controlplane.qd.terminal.included_files import included_folder
+from controlplane.qd.cli_common.included_files import included_folder
+from controlplane.qd.local_cluster import hints
+from controlplane.qd.local_cluster import prometheus as local_prometheus
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.prometheus import PROMETHEUS
+from controlplane.qd.machine.api_address import load_address
 from controlplane.transport.tls import TlsFiles
 
 __all__ = ["prometheus"]

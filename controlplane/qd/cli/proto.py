@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.terminal.common import err, fail
-from controlplane.qd.terminal.included_files import included_folder, write_files
+from controlplane.qd.cli_common.common import err, fail
+from controlplane.qd.cli_common.included_files import included_folder, write_files
 
 __all__ = ["proto"]
 

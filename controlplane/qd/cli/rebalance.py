@@ -15,8 +15,8 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.formats.text import printable
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.client import Informer, NotFoundError
 from controlplane.controllers.ownership import controller_of
@@ -37,8 +37,8 @@ from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.qd.cli.get import list_all
-from controlplane.qd.terminal.common import EXIT_INTERRUPTED, Client, coroutine, err, fail, settings_of
-from controlplane.qd.terminal.options import (
+from controlplane.qd.cli_common.common import EXIT_INTERRUPTED, Client, coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.options import (
     Seconds,
     confirm,
     context_note,

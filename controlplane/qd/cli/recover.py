@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
+from controlplane.qd.cli_common.common import coroutine
+from controlplane.qd.cli_common.options import destructive_options
 from controlplane.qd.procedures.lost_majority import recover_from
-from controlplane.qd.terminal.common import coroutine
-from controlplane.qd.terminal.options import destructive_options
 
 __all__ = ["recover"]
 

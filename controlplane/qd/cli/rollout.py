@@ -13,11 +13,11 @@ import click
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
-from controlplane.qd.terminal.common import Client, coroutine, fail, settings_of
-from controlplane.qd.terminal.kinds import KindType, kind_of, label_of, targets
-from controlplane.qd.terminal.options import Seconds, namespace_option, output_option, print_json, print_report
-from controlplane.qd.terminal.rollout_state import RolloutError, rollout_state
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.common import Client, coroutine, fail, settings_of
+from controlplane.qd.cli_common.kinds import KindType, kind_of, label_of, targets
+from controlplane.qd.cli_common.options import Seconds, namespace_option, output_option, print_json, print_report
+from controlplane.qd.cli_common.rollout_state import RolloutError, rollout_state
+from controlplane.qd.cli_common.tables import table
 
 __all__ = ["rollout"]
 

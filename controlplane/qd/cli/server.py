@@ -18,14 +18,15 @@ import click
 from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.files.atomic_files import write_private
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.base.processes.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.local.processes import ProcessError
 from controlplane.qd.cli.global_options import is_typed
 from controlplane.qd.cli.recovery_options import choice_options
 from controlplane.qd.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
+from controlplane.qd.cli_common.common import coroutine, err, fail, settings_of
 from controlplane.qd.doctor.checkup import warn_about_machine
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine import life, refounding, trial
@@ -77,7 +78,6 @@ from controlplane.qd.machine.unit import (
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.first_machine import check_source, restore_cluster
-from controlplane.qd.terminal.common import coroutine, err, fail, settings_of
 from controlplane.replica.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 

@@ -14,6 +14,9 @@ from rich.console import Console
 from controlplane.base.formats.text import printable
 from controlplane.diagnosis import backups
 from controlplane.diagnosis.replicas import is_noisy
+from controlplane.qd.cli_common.cluster_status import gather
+from controlplane.qd.cli_common.common import EXIT_REFUSED, coroutine, settings_of
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.local_cluster import etcdctl
 from controlplane.qd.machine.status import (
     CallerRow,
@@ -23,9 +26,6 @@ from controlplane.qd.machine.status import (
     StoreRow,
     ask_replicas,
 )
-from controlplane.qd.terminal.cluster_status import gather
-from controlplane.qd.terminal.common import EXIT_REFUSED, coroutine, settings_of
-from controlplane.qd.terminal.tables import table
 
 __all__ = [
     "CallerRow",

@@ -9,9 +9,9 @@ import click
 
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import MoveRequest
 from controlplane.qd.cli.store_options import access_of, etcd_options
+from controlplane.qd.cli_common.common import EXIT_UNREACHABLE, coroutine, fail, settings_of
+from controlplane.qd.cli_common.options import command_line, confirm, destructive_options
 from controlplane.qd.machine.move_steps import NoReplicaError, move_store
-from controlplane.qd.terminal.common import EXIT_UNREACHABLE, coroutine, fail, settings_of
-from controlplane.qd.terminal.options import command_line, confirm, destructive_options
 
 __all__ = ["store"]
 

@@ -13,10 +13,10 @@ from controlplane.diagnosis.timeline import FILE, SHOWN_S, ClusterTimeline, dura
 from controlplane.kube.backups import moment_text
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineEntry
 from controlplane.qd.cli.status import ask_replicas
+from controlplane.qd.cli_common.common import CliSettings, coroutine, fail, settings_of
+from controlplane.qd.cli_common.options import Seconds, output_option, print_report
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.machine.settings import default_folder, reached_from_here
-from controlplane.qd.terminal.common import CliSettings, coroutine, fail, settings_of
-from controlplane.qd.terminal.options import Seconds, output_option, print_report
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["read_timeline", "timeline", "timeline_text"]
 

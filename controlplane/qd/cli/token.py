@@ -17,6 +17,9 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import EtcdClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.qd.cli.server import join_command
+from controlplane.qd.cli_common.common import CliSettings, coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.options import Seconds, destructive_options, may_proceed, output_option
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.machine.api_address import host_of, load_address, uncertified
 from controlplane.qd.machine.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.qd.machine.lost_machines import note_loss, silent_machines
@@ -25,9 +28,6 @@ from controlplane.qd.machine.revoking import SPREAD_S, join_tokens, revoke_token
 from controlplane.qd.machine.settings import default_folder
 from controlplane.qd.machine.tokens import NODE, REPLICA, TTL_S
 from controlplane.qd.machine.unit import is_installed
-from controlplane.qd.terminal.common import CliSettings, coroutine, err, fail, settings_of
-from controlplane.qd.terminal.options import Seconds, destructive_options, may_proceed, output_option
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["token"]
 

@@ -14,6 +14,8 @@ from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.agent_state.volume_notes import VolumeNote
 from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient
+from controlplane.qd.cli_common.common import coroutine, err, settings_of
+from controlplane.qd.cli_common.options import confirm, destructive_options, may_proceed
 from controlplane.qd.machine.etcd_access import etcd_of
 from controlplane.qd.machine.own_certificates import may_be_copy, refuse_duplicate
 from controlplane.qd.machine.removal import leave_cluster
@@ -21,8 +23,6 @@ from controlplane.qd.machine.removed import is_removed
 from controlplane.qd.machine.settings import MachineSettings, default_folder, pki_of
 from controlplane.qd.machine.uninstall import delete_data, own_files, stop_machine
 from controlplane.qd.machine.volumes import volumes_on_disk
-from controlplane.qd.terminal.common import coroutine, err, settings_of
-from controlplane.qd.terminal.options import confirm, destructive_options, may_proceed
 from controlplane.transport.tls import Reloader
 
 __all__ = ["uninstall"]

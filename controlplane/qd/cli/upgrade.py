@@ -6,11 +6,11 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.qd.cli.recovery_options import old_access_option
+from controlplane.qd.cli_common.common import coroutine, err, settings_of
+from controlplane.qd.cli_common.options import Seconds, command_line
 from controlplane.qd.machine.settings import MachineSettings, default_folder
 from controlplane.qd.machine.upgrade_steps import UpgradeCaller, upgrade_machine
 from controlplane.qd.old_access.decision import OldAccess
-from controlplane.qd.terminal.common import coroutine, err, settings_of
-from controlplane.qd.terminal.options import Seconds, command_line
 
 __all__ = ["upgrade"]
 

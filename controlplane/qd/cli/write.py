@@ -17,11 +17,11 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 from controlplane.qd.cli.deletion_notice import announce_deletion
 from controlplane.qd.cli.global_options import has_own_namespace
 from controlplane.qd.cli.objects import ObjectQuery
-from controlplane.qd.terminal.common import CommandError, api_error_text, coroutine, err, fail, settings_of
-from controlplane.qd.terminal.example_files import ExampleFile
-from controlplane.qd.terminal.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
-from controlplane.qd.terminal.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
-from controlplane.qd.terminal.options import (
+from controlplane.qd.cli_common.common import CommandError, api_error_text, coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.example_files import ExampleFile
+from controlplane.qd.cli_common.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
+from controlplane.qd.cli_common.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
+from controlplane.qd.cli_common.options import (
     Seconds,
     all_namespaces_option,
     confirm,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.client import ApiClient
 from controlplane.client.fence import WAITED_OUT
 from controlplane.diagnosis.replicas import ReplicaAnswer

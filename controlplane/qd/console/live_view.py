@@ -9,11 +9,11 @@ from typing import Any
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient
+from controlplane.qd.cli_common.common import CliSettings
+from controlplane.qd.cli_common.reach import is_about_tls
 from controlplane.qd.console.history import ConsoleHistory
 from controlplane.qd.console.live import LiveSections
 from controlplane.qd.console.replicas import ReplicaMonitor
-from controlplane.qd.terminal.common import CliSettings
-from controlplane.qd.terminal.reach import is_about_tls
 
 __all__ = ["console_client", "live_view"]
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code
-from controlplane.base.loop.cancellation import TaskGroup
+from controlplane.base.event_loop.cancellation import TaskGroup
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, ApiError, Informer, UnavailableError
 from controlplane.kube.encoding.messages import read_message

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, NotFoundError
 from controlplane.client.fence import WAITED_OUT
 from controlplane.kube.encoding.unstructured import set_fields

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.controllers.nodes.nodelifecycle_decide import has_agent
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.storage.attachments_decide import attaches, is_for_one_node

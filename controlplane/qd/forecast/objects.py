@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.client import ApiClient, ApiError, UnavailableError
 from controlplane.client.backup_objects import list_backups, read_status
 from controlplane.kube.backups import BackupPlan, VolumeBackup

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from controlplane.api.rules.policy import is_free, may_go_unready
-from controlplane.base.loop.cooperative import let_others_run
+from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.controllers.nodes import nodelifecycle_decide as lifecycle
 from controlplane.controllers.nodes.kubelet_lifecycle_decide import Outage, outage_of, wanted_status
 from controlplane.controllers.storage.attachments_decide import FORCE_DETACH_S, may_run

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cooperative import call_cooperatively, let_others_run
+from controlplane.base.event_loop.cooperative import call_cooperatively, let_others_run
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
 from controlplane.diagnosis.workload import natural
 from controlplane.kube.backups import FAILOVER_S, is_local

@@ -26,7 +26,7 @@ import grpc
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.base.security import identity
 from controlplane.external_etcd.config import StoreConfig

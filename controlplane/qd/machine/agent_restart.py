@@ -11,7 +11,7 @@ import grpc
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.security import identity
-from controlplane.base.timing.failure_timings import NODE_SUSPECT_S
+from controlplane.base.timing.default_timeouts import NODE_SUSPECT_S
 from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, AgentRestart
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
 from controlplane.qd.machine.settings import MachineSettings, pki_of

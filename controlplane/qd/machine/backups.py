@@ -37,8 +37,8 @@ from controlplane.recovery.config import BackupConfig, KeepRules, require_local
 from controlplane.recovery.names import AGE_SUFFIX, LOG, SegmentName, SnapshotName
 from controlplane.recovery.object_store import check_reserve, open_objects
 from controlplane.recovery.place import BackupPlace
+from controlplane.recovery.pruning import prune
 from controlplane.recovery.repository import BackupKeys, Repository, clusters
-from controlplane.recovery.retention import prune
 
 __all__ = [
     "BACKUP_KEY",

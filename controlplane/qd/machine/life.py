@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.base.security import identity
 from controlplane.base.security.pki import read_certificate

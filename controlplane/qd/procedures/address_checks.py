@@ -15,11 +15,11 @@ from controlplane.client.members_client import MembersClient
 from controlplane.kube.ingresses import INGRESSES, addresses_of
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.machine.api_address import cannot_hold, device_for
 from controlplane.qd.machine.cluster import JoinedReplica
 from controlplane.qd.machine.movable.election import MessageKind
 from controlplane.qd.machine.movable.frames import AddressLink, NamedMessage
-from controlplane.qd.terminal.common import err
 from controlplane.transport.tls import Reloader
 
 __all__ = ["NOT_TAKEN", "check_free", "holder_of", "is_taken_up", "users_of_addresses"]

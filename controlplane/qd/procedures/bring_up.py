@@ -29,6 +29,7 @@ from controlplane.local import pods, ports
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
@@ -41,7 +42,6 @@ from controlplane.qd.procedures.local_archive import refuse_plain_archive, with_
 from controlplane.qd.procedures.old_access import decide_for_local, fail_unless_granted
 from controlplane.qd.procedures.rejoin import wait_members
 from controlplane.qd.procedures.waiting import POLL_S, Waiter, wait_nodes
-from controlplane.qd.terminal.common import err
 
 __all__ = ["bring_up", "shape_of"]
 
@@ -77,7 +77,7 @@ async def bring_up(
         ProcessError: a process ended, or the time limit was reached.
         KeyboardInterrupt: SIGINT or SIGTERM.
     """
-    from controlplane.qd.terminal.manifests import read_manifests
+    from controlplane.qd.cli_common.manifests import read_manifests
 
     manifests: list[dict[str, Any]] = []
     if manifest is not None:  # check the manifest before anything is started

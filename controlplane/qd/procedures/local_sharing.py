@@ -14,10 +14,10 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, ReplicationController
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.old_access.old_cluster import OldCluster
 from controlplane.qd.old_access.pod_security import find_pods_refused_by_default
-from controlplane.qd.terminal.common import err
 
 __all__ = ["share_local_cluster"]
 

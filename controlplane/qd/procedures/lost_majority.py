@@ -17,9 +17,9 @@ from controlplane.base.files.presence import exists
 from controlplane.base.processes.options import split_address
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.external_etcd.config import REVISION_FILE
+from controlplane.qd.cli_common.common import err
+from controlplane.qd.cli_common.options import confirm, has_terminal
 from controlplane.qd.machine.admin import login_name
-from controlplane.qd.terminal.common import err
-from controlplane.qd.terminal.options import confirm, has_terminal
 from controlplane.raft.types import Member
 from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan, refuse_interrupted
 from controlplane.recovery.lost_quorum import recover as carry_out

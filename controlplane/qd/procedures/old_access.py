@@ -12,6 +12,7 @@ from pathlib import Path
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.pki import Pki
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.losses import find_loss
 from controlplane.qd.local_cluster.replaced import save_kept_state
@@ -20,7 +21,6 @@ from controlplane.qd.old_access.decision import OldAccess, decide
 from controlplane.qd.old_access.granting import has_decided
 from controlplane.qd.old_access.grants import Grant
 from controlplane.qd.old_access.reliance import Reliance
-from controlplane.qd.terminal.common import err
 
 __all__ = [
     "decide_for_local",

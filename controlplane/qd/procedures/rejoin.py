@@ -14,10 +14,10 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.client.members_client import MembersClient
 from controlplane.local.processes import ProcessError
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.losses import is_damaged, is_refused
 from controlplane.qd.procedures.waiting import Waiter, wait_replicas
-from controlplane.qd.terminal.common import err
 
 __all__ = ["wait_members"]
 

@@ -15,13 +15,13 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.qd.cli_common.common import CliSettings, err, fail
 from controlplane.qd.machine.admin import ClusterAdmin
 from controlplane.qd.machine.cluster import JoinedReplica, has_majority_without, replica_statuses
 from controlplane.qd.machine.newcomer import ask_member, identify
 from controlplane.qd.machine.own_certificates import if_answered
 from controlplane.qd.machine.revoking import SPREAD_S, list_bindings, names_of_machine, revoke_names
 from controlplane.qd.machine.settings import entrance_beside, has_authority_key
-from controlplane.qd.terminal.common import CliSettings, err, fail
 from controlplane.transport.tls import Reloader
 
 __all__ = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from controlplane.qd.terminal.common import CliSettings
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.recovery.download import download_snapshot
 
 __all__ = ["save_snapshot"]

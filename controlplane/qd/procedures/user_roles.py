@@ -10,7 +10,7 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.security.identity import Identity
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
-from controlplane.qd.terminal.common import CliSettings, err
+from controlplane.qd.cli_common.common import CliSettings, err
 
 __all__ = ["bind_role", "namespace_of_role"]
 

@@ -13,8 +13,8 @@ from controlplane.base.errors import StatusError
 from controlplane.client import GrpcClient
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.terminal.common import err
 
 __all__ = ["POLL_S", "Waiter", "wait_nodes", "wait_replicas"]
 

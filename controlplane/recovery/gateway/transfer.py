@@ -19,8 +19,8 @@ from typing import Final, TypeVar
 from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StorageError
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 from controlplane.base.limits import MIB
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
 from controlplane.client.restic.command import Restic, ResticError
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node

@@ -10,8 +10,8 @@ from controlplane.api.admission.earlier_rules import SINCE_KEY
 from controlplane.api.stored.objects import delete_op, mod_compare, put_op
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.external_etcd.continuity import record_in
 from controlplane.external_etcd.keys import (
     MEMBERS_PREFIX,

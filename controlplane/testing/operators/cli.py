@@ -18,9 +18,9 @@ from rich.text import Text
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
-from controlplane.qd.terminal.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
-from controlplane.qd.terminal.example_files import ExampleFile
-from controlplane.qd.terminal.options import (
+from controlplane.qd.cli_common.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
+from controlplane.qd.cli_common.example_files import ExampleFile
+from controlplane.qd.cli_common.options import (
     Seconds,
     output_option,
     print_report,

@@ -18,11 +18,11 @@ from multidict import CIMultiDict, MultiDict
 from yarl import URL
 
 from controlplane.base.clock import run_until_first
-from controlplane.base.loop.cancellation import shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError
-from controlplane.rest.parameters import path_attributes
+from controlplane.rest.request_parsing import path_attributes
 from controlplane.testing.operators.records import ObjectName, OperatorCall
 from controlplane.testing.replicas import InProcessReplicas
 from controlplane.transport.ports.http_forwarding import RawResponse, end_to_end, splice, take_connection, wants_upgrade

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation, shielded
+from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
 from controlplane.testing.operators.alternatives import AlternativeSteps, alternative_to
 from controlplane.testing.operators.compare import RightOutcome
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.loop.cancellation import keep_cancellation
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.values import at
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest

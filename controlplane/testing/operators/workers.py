@@ -14,8 +14,8 @@ from typing import Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.host.capacity import free_bytes, usable_cores
-from controlplane.base.loop.cancellation import keep_cancellation
 from controlplane.testing.guard import memory_folder
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord, json_line
 from controlplane.testing.operators.webhooks import closed_port_note

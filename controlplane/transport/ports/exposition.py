@@ -15,8 +15,8 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Metric, generate_latest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.loop.cancellation import shielded
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cancellation import shielded
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 
 __all__ = ["SharedRendering", "merged", "metrics_text"]
 

@@ -25,7 +25,7 @@ from enum import IntEnum
 from typing import Any, Final, Protocol
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.loop.gaps import Gap
+from controlplane.base.event_loop.gaps import Gap
 
 __all__ = ["BROKEN", "ENDED", "READABLE", "SOCKET_CLOCK", "WRITABLE", "Lane", "Paced", "PortCaller", "TurnScheduler"]
 

@@ -15,11 +15,11 @@ from typing import Any, Final, Self
 
 import aiohttp
 
-from controlplane.base.timing import failure_timings
+from controlplane.base.timing import default_timeouts
 
 __all__ = ["DEAD_S", "SENDS_MAX", "PeerLostError", "PeerWatch"]
 
-DEAD_S = failure_timings.PEER_DEAD_S
+DEAD_S = default_timeouts.PEER_DEAD_S
 #: How often a request that is safe to repeat may be sent.
 SENDS_MAX: Final = 3
 #: The intervals of the checks before the answer has begun, and after that. A quick request is never checked.

@@ -28,8 +28,8 @@ import psutil
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.files.directories import remove_tree, unmount_below
-from controlplane.base.loop.cancellation import shielded
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.protections import Protection
 from controlplane.pb.cri.v1 import runtime_pb2 as cri

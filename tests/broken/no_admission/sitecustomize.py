@@ -6,7 +6,7 @@ from typing import Any
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.queues import Ticket
-from controlplane.base.loop import cooperative
+from controlplane.base.event_loop import cooperative
 from controlplane.transport.ports import pacing
 
 

@@ -18,9 +18,9 @@ from controlplane.client.backup_objects import (
 )
 from controlplane.kube.backups import BackupRequests
 from controlplane.kube.volume_history import VolumeCatalog
+from controlplane.qd.cli_common.common import CommandError
 from controlplane.qd.procedures.volumes import accept, choice, claims, move, orders
 from controlplane.qd.procedures.volumes.undo import plan_volume_undo, undo_volumes
-from controlplane.qd.terminal.common import CommandError
 from tests.sim.volumes.checks import WEEK_MS
 from tests.sim.volumes.faults import drained, new_manager
 

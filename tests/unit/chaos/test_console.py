@@ -6,9 +6,9 @@ from pathlib import Path
 
 from chaos.console import machine_of
 from controlplane.base.clock import SystemClock
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
-from controlplane.qd.terminal.common import CliSettings
 
 
 def test_only_the_folders_own_cluster_has_buttons(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import time
 import pytest
 import yaml
 
-from controlplane.qd.terminal.example_files import examples_folder
+from controlplane.qd.cli_common.example_files import examples_folder
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import ManualClock
-from controlplane.base.loop.cooperative import STEPS_A_PASS
+from controlplane.base.event_loop.cooperative import STEPS_A_PASS
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.interface import (

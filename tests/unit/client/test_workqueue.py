@@ -11,7 +11,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import STEPS_A_PASS
+from controlplane.base.event_loop.cooperative import STEPS_A_PASS
 from controlplane.client import metrics
 from controlplane.client.interface import ConflictError
 from controlplane.client.workqueue import WorkQueue

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.kube.pod_mobility import with_lost_mark
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.pb.k8s.core_v1_pb2 import Node

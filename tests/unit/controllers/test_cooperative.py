@@ -10,8 +10,8 @@ import pytest
 
 from controlplane.api.rules.apps import default_daemon_set
 from controlplane.base.clock import ManualClock
-from controlplane.base.loop import cooperative
-from controlplane.base.loop.cooperative import Parts, call_cooperatively, let_others_run, run_cooperatively
+from controlplane.base.event_loop import cooperative
+from controlplane.base.event_loop.cooperative import Parts, call_cooperatively, let_others_run, run_cooperatively
 from controlplane.controllers.network import endpointslice_decide
 from controlplane.controllers.workloads import daemonset_decide, replicaset_decide
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet

@@ -275,7 +275,7 @@ async def test_every_read_of_many_keys_yields_to_other_tasks(
     """Regression: a sorted, filtered or old range, or a hash, blocked the event loop for up to seconds, and another
     leader was elected."""
     monkeypatch.setattr("controlplane.etcd.database.SystemClock", WorkClock)
-    monkeypatch.setattr("controlplane.base.loop.cooperative._BUSY_SHARE", 0)
+    monkeypatch.setattr("controlplane.base.event_loop.cooperative._BUSY_SHARE", 0)
     for start in range(0, 5_000, 100):
         puts = [e.RequestOp(request_put=e.PutRequest(key=b"many/%05d" % n)) for n in range(start, start + 100)]
         await replica.kv.txn(e.TxnRequest(success=puts))

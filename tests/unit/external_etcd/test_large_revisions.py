@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.loop.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.event_loop.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.kv import LocalKV
 from controlplane.external_etcd.mirror import Mirror

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from controlplane.base.loop.work_marks import MARK_BYTES, WorkMarks
+from controlplane.base.event_loop.work_marks import MARK_BYTES, WorkMarks
 from controlplane.manager import __main__ as program
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mmap
 
-from controlplane.base.loop.work_marks import MARK_BYTES, QUARANTINE_S, WorkMarks
+from controlplane.base.event_loop.work_marks import MARK_BYTES, QUARANTINE_S, WorkMarks
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.fakes.world import World, world

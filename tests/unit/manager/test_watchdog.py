@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.loop.cooperative import share_loop
+from controlplane.base.event_loop.cooperative import share_loop
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.workloads.replicaset import ReplicaSetController

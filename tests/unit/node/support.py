@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from controlplane.base.timing.failure_timings import NODE_HEARTBEAT_S
+from controlplane.base.timing.default_timeouts import NODE_HEARTBEAT_S
 from controlplane.node_views.policies import OWN_PODS
 from controlplane.node_views.topics import Subscription, Topic
 from controlplane.pb.k8s.core_v1_pb2 import (

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import NotFoundError

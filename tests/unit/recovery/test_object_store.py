@@ -23,8 +23,8 @@ from controlplane.recovery.backup_check import audit
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.object_store import OPTIONS_VARIABLE, BackupStorage, open_objects
 from controlplane.recovery.point_in_time import materialize
+from controlplane.recovery.pruning import prune
 from controlplane.recovery.repository import Repository
-from controlplane.recovery.retention import prune
 from tests.unit.recovery.support import CLUSTER, NAME, Life
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.rules import apiextensions
-from controlplane.base.loop import cooperative
+from controlplane.base.event_loop import cooperative
 from controlplane.base.processes.process import uncollected
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient

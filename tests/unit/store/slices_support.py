@@ -7,7 +7,7 @@ import pytest
 
 def shrink_slices(monkeypatch: pytest.MonkeyPatch, *, items: int = 1, large_events: int = 2) -> None:
     """Pause after ``items`` keys, and treat a revision with more than ``large_events`` events as large."""
-    monkeypatch.setattr("controlplane.base.loop.cooperative._STEP_ITEMS", items)
+    monkeypatch.setattr("controlplane.base.event_loop.cooperative._STEP_ITEMS", items)
     monkeypatch.setattr("controlplane.raft.engine._APPLY_S", 0.0)
     monkeypatch.setattr("controlplane.store.watch._PIECE_BYTES", 20)
     monkeypatch.setattr("controlplane.store.applied_log._PIECE_BYTES", 16)

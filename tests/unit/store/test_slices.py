@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StoppedError
-from controlplane.base.loop.cooperative import SlicedCall
+from controlplane.base.event_loop.cooperative import SlicedCall
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import Event
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Proposal

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from controlplane.base.errors import ConfigError
+from controlplane.qd.cli_common.common import coroutine, settings_of
+from controlplane.qd.cli_common.options import destructive_options, offer_namespaces
 from controlplane.qd.procedures.volumes.accept import confirm_losses
-from controlplane.qd.terminal.common import coroutine, settings_of
-from controlplane.qd.terminal.options import destructive_options, offer_namespaces
 
 __all__ = ["accept"]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from controlplane.qd.cli_common.common import coroutine, settings_of
+from controlplane.qd.cli_common.options import destructive_options
 from controlplane.qd.procedures.backups.adopt import adopt_backups
-from controlplane.qd.terminal.common import coroutine, settings_of
-from controlplane.qd.terminal.options import destructive_options
 
 __all__ = ["adopt"]
 

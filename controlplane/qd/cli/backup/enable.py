@@ -7,9 +7,9 @@ from typing import Final
 
 import click
 
+from controlplane.qd.cli_common.common import coroutine, settings_of
+from controlplane.qd.cli_common.options import Seconds
 from controlplane.qd.procedures.backups.enable import disable_backups, enable_backups
-from controlplane.qd.terminal.common import coroutine, settings_of
-from controlplane.qd.terminal.options import Seconds
 from controlplane.recovery.config import KEEP
 
 _PERIOD: Final = Seconds("5s", "366d", is_whole=True)

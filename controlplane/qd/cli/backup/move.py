@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import click
 
+from controlplane.qd.cli_common.common import coroutine, settings_of
+from controlplane.qd.cli_common.options import destructive_options
 from controlplane.qd.procedures.volumes.move import move_lost
-from controlplane.qd.terminal.common import coroutine, settings_of
-from controlplane.qd.terminal.options import destructive_options
 
 __all__ = ["move"]
 

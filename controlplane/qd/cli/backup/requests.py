@@ -9,9 +9,9 @@ import click
 
 from controlplane.base.formats.text import printable
 from controlplane.kube.backups import VolumeBackup, moment_text, size_text, span_text
+from controlplane.qd.cli_common.common import coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.options import Seconds, output_option, print_json, print_report
 from controlplane.qd.procedures.backups.requests import run_trial, save_objects, save_volumes
-from controlplane.qd.terminal.common import coroutine, err, fail, settings_of
-from controlplane.qd.terminal.options import Seconds, output_option, print_json, print_report
 
 __all__ = ["now", "trial"]
 

@@ -14,12 +14,12 @@ from controlplane.base.errors import ConfigError
 from controlplane.kube.backups import moment_text
 from controlplane.kube.names import check_name_label, check_name_subdomain
 from controlplane.qd.cli.recovery_options import encryption_option, old_access_option
+from controlplane.qd.cli_common.common import coroutine, settings_of
+from controlplane.qd.cli_common.options import destructive_options, offer_namespaces
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.partial_restore.from_backups import restore_from_backups
 from controlplane.qd.procedures.snapshots.source import parse_time_ms
 from controlplane.qd.procedures.volumes.choice import AmbiguousRestoreError, Choice
-from controlplane.qd.terminal.common import coroutine, settings_of
-from controlplane.qd.terminal.options import destructive_options, offer_namespaces
 
 __all__ = ["restore"]
 

@@ -16,10 +16,10 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.volume_history import ReplacedFiles, history_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 from controlplane.qd.cli.global_options import given_namespace
+from controlplane.qd.cli_common.common import EXIT_REFUSED, coroutine, settings_of
+from controlplane.qd.cli_common.options import offer_namespaces, output_option
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.procedures.backups.progress import current_status
-from controlplane.qd.terminal.common import EXIT_REFUSED, coroutine, settings_of
-from controlplane.qd.terminal.options import offer_namespaces, output_option
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["list_", "status"]
 

@@ -6,9 +6,9 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.kube.names import check_name_label
+from controlplane.qd.cli_common.common import coroutine, settings_of
+from controlplane.qd.cli_common.options import destructive_options, offer_namespaces
 from controlplane.qd.procedures.partial_restore.undo import undo_restore
-from controlplane.qd.terminal.common import coroutine, settings_of
-from controlplane.qd.terminal.options import destructive_options, offer_namespaces
 
 __all__ = ["undo"]
 

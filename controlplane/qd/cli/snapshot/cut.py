@@ -13,9 +13,9 @@ import click
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.client import OperatorClient
 from controlplane.pb.quarterdeck.v1 import operator_pb2
-from controlplane.qd.terminal.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, fail, settings_of
-from controlplane.qd.terminal.options import output_option
-from controlplane.qd.terminal.tables import table
+from controlplane.qd.cli_common.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, fail, settings_of
+from controlplane.qd.cli_common.options import output_option
+from controlplane.qd.cli_common.tables import table
 
 _TRIES: Final = 3
 _AGAIN_S: Final = 0.5

@@ -10,9 +10,9 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.qd.cli.global_options import given_namespace
 from controlplane.qd.cli.recovery_options import encryption_option, source_options
+from controlplane.qd.cli_common.common import coroutine, err, fail
 from controlplane.qd.procedures.snapshots.export import manifest_stream, write_manifests
 from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
-from controlplane.qd.terminal.common import coroutine, err, fail
 from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import contents_of
 

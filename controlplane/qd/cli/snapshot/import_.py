@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 
 from controlplane.qd.cli.global_options import given_namespace
+from controlplane.qd.cli_common.common import coroutine, settings_of
 from controlplane.qd.procedures.partial_restore.from_manifests import import_manifests
-from controlplane.qd.terminal.common import coroutine, settings_of
 
 
 @click.command("import")

@@ -9,12 +9,12 @@ from pathlib import Path
 import click
 
 from controlplane.qd.cli.recovery_options import KEY_OPTION, encryption_option
+from controlplane.qd.cli_common.common import coroutine, err, settings_of
+from controlplane.qd.cli_common.options import output_option
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.old_access.decision import describe
 from controlplane.qd.procedures.old_access import review_file
 from controlplane.qd.procedures.snapshots.place import local_place, scratch_folder
-from controlplane.qd.terminal.common import coroutine, err, settings_of
-from controlplane.qd.terminal.options import output_option
-from controlplane.qd.terminal.tables import table
 from controlplane.recovery.point_in_time import format_time, materialize
 from controlplane.recovery.snapshot_file import SnapshotSummary, summary_of
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.terminal.common import coroutine, err
+from controlplane.qd.cli_common.common import coroutine, err
 from controlplane.recovery.encryption import generate_key_file
 
 

@@ -12,10 +12,10 @@ import click
 from controlplane.api.columns import age
 from controlplane.base.errors import CorruptStateError
 from controlplane.qd.cli.recovery_options import CLUSTER_OPTION
+from controlplane.qd.cli_common.common import coroutine, fail, settings_of
+from controlplane.qd.cli_common.options import output_option
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.procedures.snapshots.place import local_place, open_repository
-from controlplane.qd.terminal.common import coroutine, fail, settings_of
-from controlplane.qd.terminal.options import output_option
-from controlplane.qd.terminal.tables import table
 from controlplane.recovery.names import ArchivedLog, CoveredRange, SnapshotName, covered
 from controlplane.recovery.point_in_time import format_time
 from controlplane.recovery.repository import Repository, SnapshotManifest

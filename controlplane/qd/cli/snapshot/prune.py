@@ -6,11 +6,11 @@ import time
 
 import click
 
+from controlplane.qd.cli_common.common import coroutine, err, settings_of
+from controlplane.qd.cli_common.options import Seconds, confirm, destructive_options, wants_questions
 from controlplane.qd.procedures.snapshots.place import local_place, open_repository
-from controlplane.qd.terminal.common import coroutine, err, settings_of
-from controlplane.qd.terminal.options import Seconds, confirm, destructive_options, wants_questions
 from controlplane.recovery.config import KeepRules
-from controlplane.recovery.retention import prune
+from controlplane.recovery.pruning import prune
 
 
 @click.command("prune")

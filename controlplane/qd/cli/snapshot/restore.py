@@ -12,12 +12,12 @@ import click
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.qd.cli.global_options import given_namespace, is_typed
 from controlplane.qd.cli.recovery_options import choice_options, encryption_option, source_options
+from controlplane.qd.cli_common.common import coroutine, err, settings_of
+from controlplane.qd.cli_common.options import command_line, destructive_options, offer_namespaces
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.qd.procedures.whole_restore.local import restore_local
 from controlplane.qd.procedures.whole_restore.target import local_cluster_for, restore_all
-from controlplane.qd.terminal.common import coroutine, err, settings_of
-from controlplane.qd.terminal.options import command_line, destructive_options, offer_namespaces
 
 
 @click.command()

@@ -8,9 +8,9 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.qd.cli_common.common import EXIT_REFUSED, EXIT_UNREACHABLE, coroutine, err, fail, settings_of
 from controlplane.qd.procedures.snapshots.place import is_repository, keys_of, local_place
 from controlplane.qd.procedures.snapshots.save import save_among_others, save_as_file
-from controlplane.qd.terminal.common import EXIT_REFUSED, EXIT_UNREACHABLE, coroutine, err, fail, settings_of
 from controlplane.recovery.config import require_local
 from controlplane.recovery.object_store import is_url
 

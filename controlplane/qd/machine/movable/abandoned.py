@@ -11,7 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
-from controlplane.base.timing.failure_timings import ADDRESS_LIFETIME_S, ADVERT_MISSED_S
+from controlplane.base.timing.default_timeouts import ADDRESS_LIFETIME_S, ADVERT_MISSED_S
 from controlplane.network.pulse import TcpProbe
 
 __all__ = ["AbandonedAddress"]

@@ -18,7 +18,7 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.timing.failure_timings import ADVERT_MISSED_S, ADVERT_S
+from controlplane.base.timing.default_timeouts import ADVERT_MISSED_S, ADVERT_S
 
 __all__ = ["AddressAction", "AddressElection", "Fitness", "Message", "MessageKind"]
 

@@ -20,7 +20,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.base.timing.failure_timings import HUNG_S, PROGRESS_S
+from controlplane.base.timing.default_timeouts import HUNG_S, PROGRESS_S
 from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.kube.network_condition import UNHEARD_HOLDER
 from controlplane.network.interfaces import own_hardware

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.timing.failure_timings import ADDRESS_LIFETIME_S
+from controlplane.base.timing.default_timeouts import ADDRESS_LIFETIME_S
 from controlplane.network.commands import load_rules, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.netlink import replace_address

@@ -13,9 +13,9 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import AlreadyExistsError
 from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
+from controlplane.qd.cli_common.common import CliSettings, fail
+from controlplane.qd.cli_common.options import confirm, context_note
 from controlplane.qd.procedures.backups.progress import current_status
-from controlplane.qd.terminal.common import CliSettings, fail
-from controlplane.qd.terminal.options import confirm, context_note
 
 __all__ = ["adopt_backups"]
 

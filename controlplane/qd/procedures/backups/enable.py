@@ -18,10 +18,10 @@ from controlplane.client.backup_objects import definitions, read_settings, write
 from controlplane.client.restic.command import INSTALL_HINT, Restic, repository_in
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
+from controlplane.qd.cli_common.common import Client, CliSettings, err, fail
 from controlplane.qd.procedures.backups.location import cluster_id_of, given_secret, save_cluster_keys, warn_about_token
 from controlplane.qd.procedures.backups.progress import current_status
 from controlplane.qd.procedures.backups.requests import save_objects
-from controlplane.qd.terminal.common import Client, CliSettings, err, fail
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.encryption import new_identity
 from controlplane.recovery.lineage import lineage_of, other_writer

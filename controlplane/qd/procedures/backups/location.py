@@ -18,10 +18,10 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import read_settings, read_status, write_settings
 from controlplane.kube.backups import SUSPENDED, BackupSettings
+from controlplane.qd.cli_common.common import Client, CliSettings, err, find_folder
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.backups import ClusterKeys, save_keys_in
 from controlplane.qd.machine.settings import MachineSettings, default_folder
-from controlplane.qd.terminal.common import Client, CliSettings, err, find_folder
 from controlplane.recovery.bucket import TOKEN
 from controlplane.recovery.encryption import identities_in, identity_text, parse_identity
 from controlplane.recovery.place import BackupPlace

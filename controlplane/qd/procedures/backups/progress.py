@@ -7,7 +7,7 @@ from typing import Final
 
 from controlplane.client.backup_objects import read_status
 from controlplane.kube.backups import BackupStatus
-from controlplane.qd.terminal.common import Client, err, fail
+from controlplane.qd.cli_common.common import Client, err, fail
 
 __all__ = [
     "POLL_S",

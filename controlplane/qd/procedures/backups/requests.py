@@ -12,8 +12,8 @@ from controlplane.client import ConflictError
 from controlplane.client.backup_objects import list_backups
 from controlplane.kube.backups import NAME, NAMESPACE, SUSPENDED, BackupReport, BackupStatus, VolumeBackup, moment_text
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.qd.cli_common.common import Client, err, fail
 from controlplane.qd.procedures.backups.progress import POLL_S, ProgressLines, current_status
-from controlplane.qd.terminal.common import Client, err, fail
 
 __all__ = ["run_trial", "save_objects", "save_volumes"]
 

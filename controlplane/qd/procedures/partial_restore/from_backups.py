@@ -19,6 +19,7 @@ from controlplane.client.backup_objects import CLAIMS, list_backups, list_local_
 from controlplane.client.storage_objects import read
 from controlplane.kube.backups import RESTORED, VolumeBackup, moment_text, order_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
+from controlplane.qd.cli_common.common import Client, CliSettings, err, fail
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.saved_objects import settle_namespace
 from controlplane.qd.procedures.backups.progress import current_status
@@ -32,7 +33,6 @@ from controlplane.qd.procedures.partial_restore.undoable import begin_record, co
 from controlplane.qd.procedures.volumes.choice import BackupChoice
 from controlplane.qd.procedures.volumes.claims import ClaimRestore, claim_for, order_claims, plan_claims
 from controlplane.qd.procedures.volumes.orders import follow_orders, wait_until_detached
-from controlplane.qd.terminal.common import Client, CliSettings, err, fail
 from controlplane.recovery.objects.history import ClusterHistory
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live, plan_namespace, volume_id
 from controlplane.recovery.objects.selection import CLAIM, follows_claims

@@ -18,9 +18,9 @@ from controlplane.kube.kinds import KindInfo
 from controlplane.kube.pod_moves import SETTINGS_NAMESPACE
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
-from controlplane.qd.terminal.common import Client, CliSettings, CommandError, err
-from controlplane.qd.terminal.kinds import label_of, row_of
-from controlplane.qd.terminal.manifests import read_manifests, refusal_text
+from controlplane.qd.cli_common.common import Client, CliSettings, CommandError, err
+from controlplane.qd.cli_common.kinds import label_of, row_of
+from controlplane.qd.cli_common.manifests import read_manifests, refusal_text
 from controlplane.recovery.carry_over import KEPT_ANNOTATIONS
 from controlplane.recovery.objects.selection import INSTALLATION, in_namespace, is_of_installation
 from controlplane.recovery.resources import (

@@ -10,13 +10,13 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.kube.kinds import KindInfo
+from controlplane.qd.cli_common.common import CliSettings, err
+from controlplane.qd.cli_common.kinds import kind_of
+from controlplane.qd.cli_common.options import context_note
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.saved_objects import settle_namespace
 from controlplane.qd.procedures.partial_restore.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.qd.procedures.snapshots.source import Source
-from controlplane.qd.terminal.common import CliSettings, err
-from controlplane.qd.terminal.kinds import kind_of
-from controlplane.qd.terminal.options import context_note
 from controlplane.recovery.objects.plan import ObjectStep, plan_namespace, plan_objects
 from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import ObjectId, contents_of

@@ -18,8 +18,8 @@ from controlplane.kube.backups import NAMESPACE, VolumeBackup, is_excluded, is_l
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, PersistentVolume
+from controlplane.qd.cli_common.common import Client, CliSettings, err
 from controlplane.qd.procedures.volumes.choice import BackupChoice, newest_backup
-from controlplane.qd.terminal.common import Client, CliSettings, err
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.objects.history import ClusterHistory, RunningCluster, SavedState
 from controlplane.recovery.objects.plan import find_live, is_deleted, is_retained, names_foreign_volume, volume_id

@@ -13,10 +13,10 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.client.backup_objects import list_local_volumes
 from controlplane.kube.backups import claim_of, moment_text, order_of
+from controlplane.qd.cli_common.common import Client, CliSettings, fail
+from controlplane.qd.cli_common.options import confirm
 from controlplane.qd.procedures.partial_restore.undoable import begin_record, fail_for, undoable
 from controlplane.qd.procedures.volumes.undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
-from controlplane.qd.terminal.common import Client, CliSettings, fail
-from controlplane.qd.terminal.options import confirm
 from controlplane.recovery.objects.undo import UndoRecord, endangered_volumes, list_records, plan_undo
 
 __all__ = ["undo_restore"]

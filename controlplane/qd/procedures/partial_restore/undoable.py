@@ -16,8 +16,8 @@ from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import moment_text
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
-from controlplane.qd.terminal.common import Client, CliSettings, err, fail
-from controlplane.qd.terminal.options import confirm, context_note
+from controlplane.qd.cli_common.common import Client, CliSettings, err, fail
+from controlplane.qd.cli_common.options import confirm, context_note
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live
 from controlplane.recovery.objects.undo import (
     UndoRecord,

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from controlplane.base.errors import ConfigError
+from controlplane.qd.cli_common.common import CliSettings, err, find_folder
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.settings import backups_of, default_folder
-from controlplane.qd.terminal.common import CliSettings, err, find_folder
 from controlplane.recovery.encryption import parse_recipient, read_identities, read_recipients
 from controlplane.recovery.lineage import backup_periods
 from controlplane.recovery.object_store import is_url, open_objects

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from controlplane.client import EtcdClient
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.procedures.save_snapshot import save_snapshot
 from controlplane.qd.procedures.snapshots.place import scratch_folder
-from controlplane.qd.terminal.common import CliSettings
 from controlplane.recovery import encryption
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
 from controlplane.recovery.names import ClusterName

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from controlplane.base.errors import ConfigError
-from controlplane.qd.terminal.common import err
+from controlplane.qd.cli_common.common import err
 
 _PLAIN = b"QDSNAP\r\n"
 

@@ -13,10 +13,10 @@ from controlplane.client import ConflictError
 from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import claim_of
 from controlplane.kube.volume_history import HISTORY, history_of
+from controlplane.qd.cli_common.common import Client, err, fail
+from controlplane.qd.cli_common.options import may_proceed
 from controlplane.qd.procedures.backups.progress import POLL_S, current_status
 from controlplane.qd.procedures.volumes.undo import list_replaced
-from controlplane.qd.terminal.common import Client, err, fail
-from controlplane.qd.terminal.options import may_proceed
 
 __all__ = ["accept_losses", "confirm_losses"]
 

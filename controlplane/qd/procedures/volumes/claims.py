@@ -27,8 +27,8 @@ from controlplane.kube.volume_groups import groups
 from controlplane.kube.volume_lineage import RESTORED_PREFIX
 from controlplane.kube.volumes import LOCAL_PROVISIONER, class_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim
+from controlplane.qd.cli_common.common import Client
 from controlplane.qd.procedures.backups.progress import current_status
-from controlplane.qd.terminal.common import Client
 
 __all__ = ["ClaimRestore", "claim_for", "order_claims", "plan_claims"]
 

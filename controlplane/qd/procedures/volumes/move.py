@@ -24,11 +24,11 @@ from controlplane.kube.backups import (
 from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volume_groups import home_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
+from controlplane.qd.cli_common.common import Client, err, fail
+from controlplane.qd.cli_common.options import confirm
+from controlplane.qd.cli_common.tables import table
 from controlplane.qd.procedures.backups.progress import POLL_S, ProgressLines, current_status
 from controlplane.qd.procedures.volumes.orders import follow_orders
-from controlplane.qd.terminal.common import Client, err, fail
-from controlplane.qd.terminal.options import confirm
-from controlplane.qd.terminal.tables import table
 
 __all__ = ["check_movable", "move_living", "move_lost", "volumes_on"]
 

@@ -21,8 +21,8 @@ from controlplane.kube.backups import (
     repeated_failure,
 )
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
+from controlplane.qd.cli_common.common import Client, err, fail
 from controlplane.qd.procedures.backups.progress import POLL_S, ProgressLines, current_status
-from controlplane.qd.terminal.common import Client, err, fail
 
 __all__ = ["follow_orders", "wait_until_detached"]
 

@@ -11,8 +11,8 @@ from controlplane.kube.backups import OrderCause, RestoreOrder, claim_of, open_o
 from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volume_history import ReplacedFiles, history_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
+from controlplane.qd.cli_common.common import Client
 from controlplane.qd.procedures.volumes.orders import follow_orders
-from controlplane.qd.terminal.common import Client
 
 __all__ = ["VolumeUndo", "list_replaced", "plan_volume_undo", "undo_volumes"]
 

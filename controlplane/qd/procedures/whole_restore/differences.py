@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from controlplane.qd.terminal.common import err
+from controlplane.qd.cli_common.common import err
 
 __all__ = ["print_settings"]
 

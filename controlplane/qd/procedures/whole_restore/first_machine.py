@@ -16,6 +16,7 @@ from controlplane.base.security.pki import split_certificates
 from controlplane.client.restic.command import INSTALL_HINT, Restic
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.machine.admin import login_name
 from controlplane.qd.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
 from controlplane.qd.machine.founding import choose_settings, restore
@@ -28,7 +29,6 @@ from controlplane.qd.old_access.granting import save_grants
 from controlplane.qd.procedures.backups.location import given_secret, warn_about_token
 from controlplane.qd.procedures.old_access import decide_for_snapshot
 from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
-from controlplane.qd.terminal.common import err
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.object_store import is_url

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final
 from controlplane.base.errors import ConfigError
 from controlplane.client import GrpcClient
 from controlplane.local.processes import ProcessError
+from controlplane.qd.cli_common.common import err
+from controlplane.qd.cli_common.options import may_proceed
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.replaced import next_folder, save_kept_state
 from controlplane.qd.local_cluster.restore import restore_replicas
@@ -25,8 +27,6 @@ from controlplane.qd.old_access.granting import finish_grants, save_grants
 from controlplane.qd.procedures.local_archive import refuse_plain_archive
 from controlplane.qd.procedures.old_access import fail_unless_granted
 from controlplane.qd.procedures.waiting import Waiter, wait_replicas
-from controlplane.qd.terminal.common import err
-from controlplane.qd.terminal.options import may_proceed
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.bolt_file import is_bolt_file
 from controlplane.recovery.object_store import check_cluster

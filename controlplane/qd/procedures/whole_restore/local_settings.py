@@ -13,6 +13,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import read_settings, write_settings
 from controlplane.kube.backups import BackupSettings
+from controlplane.qd.cli_common.common import Client, err
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.installation import stopped_installation
 from controlplane.qd.machine.backups import ClusterKeys
@@ -21,7 +22,6 @@ from controlplane.qd.old_access.grants import Grant
 from controlplane.qd.procedures.backups.location import resume_backups
 from controlplane.qd.procedures.old_access import decide_for_snapshot, local_encryption
 from controlplane.qd.procedures.whole_restore.differences import print_settings
-from controlplane.qd.terminal.common import Client, err
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.carry_over import for_new_cluster
 from controlplane.recovery.download import download_installation

@@ -9,11 +9,11 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.presence import glob
 from controlplane.kube.backups import BackupSettings
+from controlplane.qd.cli_common.common import CliSettings, err
+from controlplane.qd.cli_common.options import may_proceed
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.backups.location import say_backups_are_off
 from controlplane.qd.procedures.old_access import decide_for_snapshot
-from controlplane.qd.terminal.common import CliSettings, err
-from controlplane.qd.terminal.options import may_proceed
 from controlplane.recovery.restore import RestoreChoices, plan_of, prepare_new_cluster, restore_member
 from controlplane.recovery.succession import note_location
 from controlplane.replica.config import parse_initial_cluster

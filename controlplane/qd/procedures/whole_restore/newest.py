@@ -9,8 +9,8 @@ from pathlib import Path
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.backups import BackupSettings
+from controlplane.qd.cli_common.common import err
 from controlplane.qd.procedures.snapshots.source import Source
-from controlplane.qd.terminal.common import err
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.carry_over import for_new_cluster
 from controlplane.recovery.installation import Installation

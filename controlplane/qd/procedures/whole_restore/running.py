@@ -14,6 +14,8 @@ from controlplane.client import ApiError, UnavailableError
 from controlplane.client.backup_objects import are_volumes_settled
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.kube.backups import BackupSettings
+from controlplane.qd.cli_common.common import CliSettings, err
+from controlplane.qd.cli_common.options import may_proceed
 from controlplane.qd.machine.admin import ClusterAdmin
 from controlplane.qd.machine.restore_steps import replace_state, returning_bindings
 from controlplane.qd.old_access.decision import OldAccess
@@ -23,8 +25,6 @@ from controlplane.qd.procedures.old_access import decide_for_snapshot, fail_unle
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.differences import print_settings
 from controlplane.qd.procedures.whole_restore.way_back import state_saved
-from controlplane.qd.terminal.common import CliSettings, err
-from controlplane.qd.terminal.options import may_proceed
 from controlplane.recovery.restore import LiveRestored, RestoreChoices, RestorePlan, plan_of, preview_live, restore_live
 
 __all__ = ["restore_running"]

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from controlplane.base.errors import StatusError
 from controlplane.client import OperatorClient
+from controlplane.qd.cli_common.common import EXIT_USAGE, CliSettings, fail, find_folder
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.local import restore_local
-from controlplane.qd.terminal.common import EXIT_USAGE, CliSettings, fail, find_folder
 from controlplane.recovery.bolt_file import is_bolt_file
 
 if TYPE_CHECKING:

@@ -11,12 +11,12 @@ from pathlib import Path
 
 from controlplane.base.errors import Code, QuarterdeckError
 from controlplane.client import ApiError
+from controlplane.qd.cli_common.common import CliSettings, fail, find_folder
 from controlplane.qd.machine.settings import default_folder
 from controlplane.qd.procedures.partial_restore.undoable import print_undo
 from controlplane.qd.procedures.snapshots.place import keys_of
 from controlplane.qd.procedures.snapshots.save import save_as_file
 from controlplane.qd.procedures.snapshots.source import Source
-from controlplane.qd.terminal.common import CliSettings, fail, find_folder
 from controlplane.recovery.repository import BackupKeys
 
 __all__ = ["state_saved"]

@@ -17,7 +17,7 @@ from controlplane.api.stored import storage
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.rand import SeededRand
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ExpiredError, UnavailableError, UnreadableError

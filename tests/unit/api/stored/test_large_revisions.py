@@ -15,7 +15,7 @@ from controlplane.api.stored.changes import PartialBatch
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.places import ObjectKeys
 from controlplane.api.stored.shared_watches import SharedWatches
-from controlplane.base.loop.cooperative import CooperativeLoop
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ChangesRequest
 from controlplane.replica.changes import ChangeReader
@@ -89,7 +89,7 @@ async def test_a_standby_gets_a_large_revision_that_takes_longer_than_its_usual_
 async def test_a_watch_decrypts_all_values_of_a_large_revision(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controlplane.base.loop.cooperative._LARGE_BYTES", 0)
+    monkeypatch.setattr("controlplane.base.event_loop.cooperative._LARGE_BYTES", 0)
     store = EncryptedStore(cluster.kv, encryption(tmp_path, rule("secrets", provider("aesgcm", key1=KEY))))
     prefix = b"/registry/secrets/default/"
     written = await store.txn(etcd.TxnRequest(success=[put_op(prefix + name.encode(), b"plain") for name in _NAMES]))

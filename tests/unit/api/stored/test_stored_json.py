@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.stored import listing
-from controlplane.base.loop import cooperative
+from controlplane.base.event_loop import cooperative
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, ListResponse
 from tests.unit.api.support import Cluster
 from tests.unit.etcd.fakes import WorkClock

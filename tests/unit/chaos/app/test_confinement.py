@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from chaos.app import confinement, session
 from chaos.app.obstacles import NotWorkingError
 from controlplane.qd.cli.main import cli
-from controlplane.qd.terminal import options
+from controlplane.qd.cli_common import options
 from tests.unit.chaos.app.shop import workload
 
 

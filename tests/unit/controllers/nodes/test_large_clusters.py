@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.nodes.session_table import SessionTable
-from controlplane.base.timing.failure_timings import (
+from controlplane.base.timing.default_timeouts import (
     KUBELET_LEASE_S,
     MOVING_SLACKS,
     VOLUME_FENCE_S,

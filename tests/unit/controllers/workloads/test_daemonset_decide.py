@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.loop.cooperative import run_cooperatively
+from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.controllers.workloads.daemonset_decide import DaemonStep, decide, new_pod
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod

@@ -14,7 +14,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
-from controlplane.base.loop.cooperative import STEPS_A_PASS
+from controlplane.base.event_loop.cooperative import STEPS_A_PASS
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers

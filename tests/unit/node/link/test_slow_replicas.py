@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from controlplane.base.timing.failure_timings import MOVING_SLACKS, VOLUME_FENCE_S
+from controlplane.base.timing.default_timeouts import MOVING_SLACKS, VOLUME_FENCE_S
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import HeartbeatAck, PodStatusReport, ReplicaMessage
 from tests.unit.node.link.fake_replicas import World, fake_world

@@ -21,10 +21,10 @@ from controlplane.qd.cli import global_check
 from controlplane.qd.cli.global_check import decision_for
 from controlplane.qd.cli.global_options import Refusal, Use
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
 from controlplane.qd.machine.settings import MachineSettings
-from controlplane.qd.terminal.common import CliSettings
 from controlplane.transport.channel import ChannelCache
 from tests.unit.qd.cli.walk import COMMANDS
 

@@ -31,7 +31,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.qd.cli.main import cli
-from controlplane.qd.terminal.common import Client, CliSettings
+from controlplane.qd.cli_common.common import Client, CliSettings
 from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.rest.routing import KubernetesApi
 from controlplane.store.store import Store

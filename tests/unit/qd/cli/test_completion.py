@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common import candidates
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.terminal import candidates
-from controlplane.qd.terminal.common import CliSettings
 from tests.unit.qd.cli.manifests import DEPLOYMENT, NODE, pod
 from tests.unit.qd.cli.rig import Rig
 

@@ -1,4 +1,4 @@
-"""All commands follow the conventions of ``qd.terminal.options``. A new command must be classified here."""
+"""All commands follow the conventions of ``qd.cli_common.options``. A new command must be classified here."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from click.testing import CliRunner
 from chaos.judge.findings import Verdict
 from controlplane.local.pki import Pki
 from controlplane.qd.cli.main import _COMMANDS, _SECTIONS, cli
+from controlplane.qd.cli_common import options
+from controlplane.qd.cli_common.options import Seconds
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.settings import MachineSettings
-from controlplane.qd.terminal import options
-from controlplane.qd.terminal.options import Seconds
 from tests.unit.qd.cli.commands import qd
 from tests.unit.qd.cli.rig import Rig
 from tests.unit.qd.cli.walk import COMMANDS

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from controlplane.qd.cli_common import options
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.settings import MachineSettings
-from controlplane.qd.terminal import options
 from controlplane.recovery import lost_quorum, quarantine
 from tests.unit.qd.cli.commands import qd
 

@@ -9,7 +9,7 @@ import yaml
 
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.qd.cli.objects import ObjectPrinter, ObjectQuery
-from controlplane.qd.terminal.kinds import discover
+from controlplane.qd.cli_common.kinds import discover
 
 SHIPS = """
 apiVersion: apiextensions.k8s.io/v1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.qd.terminal.example_files import ExampleFile, examples_folder
+from controlplane.qd.cli_common.example_files import ExampleFile, examples_folder
 from tests.unit.qd.cli.commands import qd
 
 

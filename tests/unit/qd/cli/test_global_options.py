@@ -22,9 +22,9 @@ from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.qd.cli.global_options import HONOURED, IRRELEVANT, Refusal, Use
 from controlplane.qd.cli.global_rules import RULES
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine.settings import MachineSettings, default_folder
-from controlplane.qd.terminal.common import CliSettings
 from tests.unit.qd.cli.bench import (
     ARGUMENTS,
     DECOY_ENDPOINT,

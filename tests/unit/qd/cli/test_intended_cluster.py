@@ -19,11 +19,11 @@ from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.qd.cli import kubeconfig_check
 from controlplane.qd.cli.global_options import HONOURED, IRRELEVANT
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of
 from controlplane.qd.local_cluster.spec import plan
 from controlplane.qd.machine.settings import MachineSettings, default_folder, pki_of
-from controlplane.qd.terminal.common import CliSettings
 from controlplane.transport.tls import TlsFiles
 from tests.unit.qd.cli.bench import ARGUMENTS, DECOY_ENDPOINT, ENDPOINT, GIVEN_ENDPOINT, LINES, Bench, only_reads
 from tests.unit.qd.cli.commands import qd

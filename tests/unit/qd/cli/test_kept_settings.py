@@ -18,7 +18,7 @@ from controlplane.local.pki import Pki
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.qd.cli import rollout
-from controlplane.qd.terminal.common import CliSettings
+from controlplane.qd.cli_common.common import CliSettings
 from tests.unit.qd.cli.manifests import DEPLOYMENT, replica_set
 from tests.unit.qd.cli.rig import Rig
 

@@ -11,11 +11,11 @@ import pytest
 import yaml
 
 from controlplane.local.pki import Pki
+from controlplane.qd.cli_common.common import CliSettings
+from controlplane.qd.cli_common.options import may_proceed
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.kubeconfig import kubeconfig_of
 from controlplane.qd.procedures.partial_restore.undoable import print_undo
-from controlplane.qd.terminal.common import CliSettings
-from controlplane.qd.terminal.options import may_proceed
 from tests.unit.qd.cli.commands import qd
 
 SERVERS = {name: {"server": f"https://127.0.0.1:{port}"} for port, name in enumerate(("quarterdeck", "m1", "m2"), 1)}

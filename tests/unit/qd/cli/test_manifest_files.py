@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from controlplane.qd.terminal.manifests import read_manifests
+from controlplane.qd.cli_common.manifests import read_manifests
 
 
 @pytest.mark.parametrize("divider", ["---\n", "--- \n", "--- # next\n", "---\r\n"])

@@ -7,7 +7,7 @@ import pytest
 from controlplane.client.members_client import MembersClient
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.qd.cli.member import _find
-from controlplane.qd.terminal.common import CommandError
+from controlplane.qd.cli_common.common import CommandError
 from tests.unit.client.members_client_support import Impatient
 
 R1, NEW, STARTED = rpc_pb2.Member(ID=1, name="r1"), rpc_pb2.Member(ID=4), rpc_pb2.Member(ID=4, name="r4")

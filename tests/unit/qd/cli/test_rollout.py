@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.qd.terminal.rollout_state import RolloutError, rollout_state
+from controlplane.qd.cli_common.rollout_state import RolloutError, rollout_state
 from tests.unit.qd.cli.manifests import DEPLOYMENT, replica_set
 from tests.unit.qd.cli.rig import Rig
 

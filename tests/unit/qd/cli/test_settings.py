@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from controlplane.base.errors import ConfigError
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common.common import CliSettings, find_folder
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
-from controlplane.qd.terminal.common import CliSettings, find_folder
 
 HEAVY = ("grpc", "google.protobuf", "rich", "aiohttp", "yaml", "controlplane.pb", "controlplane.client")
 

@@ -26,10 +26,10 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc
+from controlplane.qd.cli_common.cluster_status import gather
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.machine import status
 from controlplane.qd.procedures.save_snapshot import save_snapshot
-from controlplane.qd.terminal.cluster_status import gather
-from controlplane.qd.terminal.common import CliSettings
 from controlplane.rest.routing import KubernetesApi
 from controlplane.store.store import Store
 from controlplane.transport.ports.http import ObservabilityServer

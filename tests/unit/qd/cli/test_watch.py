@@ -12,7 +12,7 @@ from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.qd.cli import get as get_module
 from controlplane.qd.cli.get import follow
 from controlplane.qd.cli.objects import ObjectPrinter, ObjectQuery
-from controlplane.qd.terminal.kinds import kind_of
+from controlplane.qd.cli_common.kinds import kind_of
 
 AWAY = UnavailableError(Code.UNAVAILABLE, "nobody there")
 

@@ -15,10 +15,10 @@ from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.local.pki import Pki
 from controlplane.qd.cli import bundle, doctor
 from controlplane.qd.cli.status import ClusterStatus
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.doctor.check import CheckReport
 from controlplane.qd.doctor.redaction import Redactor
 from controlplane.qd.machine.settings import MachineSettings
-from controlplane.qd.terminal.common import CliSettings
 
 
 @pytest.mark.parametrize(

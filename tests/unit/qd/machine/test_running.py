@@ -26,6 +26,7 @@ from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
 from controlplane.qd.cli.join import survives
 from controlplane.qd.cli.server import _greet_founder, greet, run, until_stopped
+from controlplane.qd.cli_common.common import CommandError
 from controlplane.qd.machine import life
 from controlplane.qd.machine.cluster import ClusterClient
 from controlplane.qd.machine.leftovers import end_if_stopped, is_left
@@ -43,7 +44,6 @@ from controlplane.qd.machine.running import (
 )
 from controlplane.qd.machine.settings import MachineSettings
 from controlplane.qd.machine.unit import check_unit, install, renew, unit_text
-from controlplane.qd.terminal.common import CommandError
 from controlplane.transport.tls import TlsFiles
 from node.__main__ import main as agent
 from tests.e2e.support import wait_until

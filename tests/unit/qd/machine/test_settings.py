@@ -14,8 +14,8 @@ import pytest
 from controlplane.base.errors import ConfigError
 from controlplane.local.pki import Pki
 from controlplane.qd.cli.server import join_introduction
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.machine.settings import MachineSettings, own_address, own_name, reached_from_here, read_file
-from controlplane.qd.terminal.common import CliSettings
 
 MACHINE = MachineSettings("m1", "10.0.0.1", cluster_cidr="240.42.0.0/16", node_args=("--label=zone=a",))
 KNOWN: dict[str, type] = {"name": str, "port": int, "node": bool, "node-arg": tuple}

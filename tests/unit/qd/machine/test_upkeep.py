@@ -16,14 +16,14 @@ from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.local.pki import Pki
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
 from controlplane.qd.cli import server
+from controlplane.qd.cli_common.cluster_status import gather
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.machine import status
 from controlplane.qd.machine.cluster import ClusterClient, JoinedReplica
 from controlplane.qd.machine.running import MachineProcesses, certificate
 from controlplane.qd.machine.settings import MachineSettings, pki_of
 from controlplane.qd.machine.tokens import JoinToken, authority_digest
 from controlplane.qd.machine.upkeep import ReplicaUpkeep
-from controlplane.qd.terminal.cluster_status import gather
-from controlplane.qd.terminal.common import CliSettings
 
 MACHINE = MachineSettings("m1", "192.0.2.1", endpoints=("192.0.2.9:7410",))
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from controlplane.base.loop.gaps import GAP_ITERATIONS
+from controlplane.base.event_loop.gaps import GAP_ITERATIONS
 from controlplane.transport.ports.pacing import Lane, PortCaller, TurnScheduler
 
 REQUEST = contextvars.ContextVar("request", default="")

@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 
 from controlplane.base.errors import Code, StatusError
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
-from controlplane.qd.terminal.common import CliSettings
 from controlplane.recovery import encryption
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.object_store import open_objects

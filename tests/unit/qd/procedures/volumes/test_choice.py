@@ -16,9 +16,9 @@ from controlplane.kube.volume_history import HISTORY, ReplacedFiles, VolumeHisto
 from controlplane.kube.volume_lineage import source_volume
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.qd.cli.main import cli
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.procedures.partial_restore import from_backups
 from controlplane.qd.procedures.volumes.choice import AmbiguousRestoreError, BackupChoice
-from controlplane.qd.terminal.common import CliSettings
 
 DAY_MS = 86_400_000
 

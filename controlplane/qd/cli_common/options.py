@@ -34,7 +34,7 @@ __all__ = [
 
 def _namespace() -> str:
     """Return the namespace that was given before the sub-command, as kubectl also allows, or in the kubeconfig."""
-    from controlplane.qd.terminal.common import CliSettings
+    from controlplane.qd.cli_common.common import CliSettings
 
     settings = click.get_current_context().find_object(CliSettings)
     return settings.default_namespace() if settings is not None else "default"
@@ -42,7 +42,7 @@ def _namespace() -> str:
 
 def offer_namespaces(context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[str]:
     """Suggest namespaces for completion."""
-    from controlplane.qd.terminal.candidates import namespaces  # a slow import: grpc
+    from controlplane.qd.cli_common.candidates import namespaces  # a slow import: grpc
 
     return [name for name in namespaces(context) if name.startswith(incomplete)]
 
@@ -98,7 +98,7 @@ def wants_questions() -> bool:
 
 def context_note() -> str:
     """Return a suffix that names the context if the command's endpoints came from ``KUBECONFIG``."""
-    from controlplane.qd.terminal.common import USED_CONTEXT  # a slow import: grpc
+    from controlplane.qd.cli_common.common import USED_CONTEXT  # a slow import: grpc
 
     context = click.get_current_context(silent=True)
     name = context.meta.get(USED_CONTEXT) if context is not None else None
@@ -107,7 +107,7 @@ def context_note() -> str:
 
 def command_line(context: click.Context) -> str:
     """Return the typed command without ``--yes``, so that it can be repeated from any folder."""
-    from controlplane.qd.terminal.common import settings_of  # a slow import: grpc
+    from controlplane.qd.cli_common.common import settings_of  # a slow import: grpc
 
     words = context.command_path.removeprefix(context.find_root().command_path).split()
     for one in context.command.params:

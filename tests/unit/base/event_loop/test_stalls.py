@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from controlplane.base.clock import ManualClock, SystemClock
-from controlplane.base.loop.long_steps import LongSteps, works_on
+from controlplane.base.event_loop.long_steps import LongSteps, works_on
 from controlplane.base.processes.process import GcPauses, watch_loop
 
 

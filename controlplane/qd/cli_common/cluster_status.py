@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.machine.status import ClusterStatus, read_status
-from controlplane.qd.terminal.common import CliSettings
 
 __all__ = ["gather"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controlplane.base.loop.cooperative import LONG_S_MAX, SHORT_US
-from controlplane.base.loop.gaps import GAP_ITERATIONS, Gap
+from controlplane.base.event_loop.cooperative import LONG_S_MAX, SHORT_US
+from controlplane.base.event_loop.gaps import GAP_ITERATIONS, Gap
 
 
 def test_a_backlog_gets_one_of_several_quick_iterations() -> None:

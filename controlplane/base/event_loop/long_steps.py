@@ -39,7 +39,7 @@ _LOOK_S: Final = 1.02 * LONG_S
 _NEVER_S: Final = float("inf")
 _LIBC: Final = ctypes.CDLL(None)
 _OURS: Final = ("controlplane.", "node.")
-_NOT_THE_WORK: Final = frozenset({"controlplane.base.loop.cooperative", __name__})
+_NOT_THE_WORK: Final = frozenset({"controlplane.base.event_loop.cooperative", __name__})
 
 LONG_STEPS: Final = Counter(
     "quarterdeck_loop_long_steps_total", "Steps that blocked the event loop for more than 50 ms of processor time."

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from controlplane.base.security.identity import member, user
+from controlplane.qd.cli_common import common, reach
+from controlplane.qd.cli_common.reach import _why_not_trusted, is_about_tls, obstacle
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.terminal import common, reach
-from controlplane.qd.terminal.reach import _why_not_trusted, is_about_tls, obstacle
 from controlplane.transport.server import listen, new_server
 from controlplane.transport.tls import Reloader
 from tests.fakes.pki import TestPki

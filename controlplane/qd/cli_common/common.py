@@ -24,16 +24,16 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import ApiClient, ApiError, GrpcClient, UnavailableError
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.qd.cli_common.reach import PATIENCE_S, obstacle
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
-from controlplane.qd.terminal.reach import PATIENCE_S, obstacle
 from controlplane.transport.tls import Reloader, TlsFiles
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient
     from controlplane.local.pki import Pki
+    from controlplane.qd.cli_common.kubeconfig import KubeconfigCluster
     from controlplane.qd.machine.admin import ClusterAdmin
-    from controlplane.qd.terminal.kubeconfig import KubeconfigCluster
 
 __all__ = [
     "EXIT_INTERRUPTED",
@@ -208,7 +208,7 @@ class CliSettings:
         if not files or self.has_own_cluster():
             return None
         if files not in self._kubeconfigs:
-            from controlplane.qd.terminal.kubeconfig import read_kubeconfig  # a slow import: YAML
+            from controlplane.qd.cli_common.kubeconfig import read_kubeconfig  # a slow import: YAML
 
             try:
                 self._kubeconfigs[files] = read_kubeconfig(files, self.tls)

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from controlplane.api.flow import control
-from controlplane.base.loop.cooperative import (
+from controlplane.base.event_loop.cooperative import (
     LONG_S,
     LONG_S_MAX,
     SHORT_US,

@@ -7,9 +7,9 @@ import pytest
 
 from controlplane.api.columns import age
 from controlplane.base.errors import ConfigError
-from controlplane.qd.terminal.kinds import KindType, kind_of, label_of, targets
-from controlplane.qd.terminal.options import Seconds
-from controlplane.qd.terminal.tables import Table, table
+from controlplane.qd.cli_common.kinds import KindType, kind_of, label_of, targets
+from controlplane.qd.cli_common.options import Seconds
+from controlplane.qd.cli_common.tables import Table, table
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.loop.cancellation import TaskGroup, keep_cancellation, shared_task, shielded
+from controlplane.base.event_loop.cancellation import TaskGroup, keep_cancellation, shared_task, shielded
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.workqueue import WorkQueue
 from tests.waiting import settle

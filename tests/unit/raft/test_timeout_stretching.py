@@ -6,7 +6,7 @@ import asyncio
 
 from controlplane.base.clock import ManualClock
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage
-from controlplane.raft.timeouts import Lateness, Processor, Timeouts
+from controlplane.raft.timeout_stretching import Lateness, Processor, Timeouts
 
 
 class EarlyClock(ManualClock):

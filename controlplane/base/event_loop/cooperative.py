@@ -30,7 +30,7 @@ from weakref import WeakKeyDictionary
 from greenlet import getcurrent, greenlet
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.loop.gaps import Gap
+from controlplane.base.event_loop.gaps import Gap
 
 __all__ = [
     "LONG_S", "LONG_S_MAX", "SHORT_US", "STEPS_A_PASS", "CooperativeLoop", "Parts", "SlicedCall", "call_cooperatively",

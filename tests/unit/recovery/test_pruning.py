@@ -12,7 +12,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.recovery.config import KeepRules, parse_age_s
 from controlplane.recovery.names import SegmentName, SnapshotName
 from controlplane.recovery.point_in_time import materialize
-from controlplane.recovery.retention import decide, prune
+from controlplane.recovery.pruning import decide, prune
 from tests.unit.recovery.support import Life
 
 HOUR_MS = 3_600_000

@@ -6,7 +6,7 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from controlplane.api.kinds import ServedKinds
-from controlplane.rest.parameters import flag, request_attributes, target_of
+from controlplane.rest.request_parsing import flag, request_attributes, target_of
 
 KINDS = ServedKinds()
 

@@ -19,7 +19,7 @@ from controlplane.base.formats.text import TextError, read_text
 from controlplane.base.limits import MIB
 from controlplane.client import ApiError
 from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError
-from controlplane.qd.terminal.common import api_error_text
+from controlplane.qd.cli_common.common import api_error_text
 
 __all__ = ["LIMIT_NOTE", "Manifests", "parse_manifests", "read_manifests", "refusal_text"]
 

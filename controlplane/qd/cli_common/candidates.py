@@ -16,7 +16,7 @@ from click.shell_completion import CompletionItem
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
-from controlplane.qd.terminal.common import CliSettings
+from controlplane.qd.cli_common.common import CliSettings
 
 __all__ = ["SuggestedText", "add_completion", "namespaces", "object_names"]
 
@@ -60,7 +60,7 @@ def _nodes(context: click.Context) -> Iterable[str]:
 
 def _replicas(context: click.Context) -> Iterable[str]:
     async def ask() -> list[str]:
-        from controlplane.qd.terminal.cluster_status import gather
+        from controlplane.qd.cli_common.cluster_status import gather
 
         return [replica.name for replica in (await gather(settings_at(context))).replicas]
 

@@ -141,7 +141,7 @@ class KindType(click.ParamType[str]):
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         """Suggest kinds. After a kind or a slash, suggest the names of its objects."""
-        from controlplane.qd.terminal.candidates import object_names
+        from controlplane.qd.cli_common.candidates import object_names
 
         before = ctx.params.get(param.name or "") or ()
         word, slash, begun = incomplete.partition("/")
@@ -159,7 +159,7 @@ class PodType(KindType):
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         """Suggest pods. After a slash, suggest the names of that kind's objects."""
-        from controlplane.qd.terminal.candidates import object_names
+        from controlplane.qd.cli_common.candidates import object_names
 
         if "/" in incomplete:
             return super().shell_complete(ctx, param, incomplete)

@@ -1,5 +1,4 @@
-"""Decides which backups are kept and which are removed. All functions are pure except :func:`prune`, which removes the
-expired backups.
+"""Removes the backups that have expired by the rules in ``config``. All functions are pure except :func:`prune`.
 
 The newest intact snapshot is always kept. A segment of the log is removed when the oldest kept snapshot includes all of
 its entries. So every revision since that snapshot can still be restored.

@@ -7,7 +7,7 @@ import mmap
 
 import pytest
 
-from controlplane.base.loop.work_marks import MARK_BYTES, WorkMarks, read_mark
+from controlplane.base.event_loop.work_marks import MARK_BYTES, WorkMarks, read_mark
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.terminal.common import CliSettings
 
 __all__ = ["addresses_of", "endpoints_in", "names_other_cluster"]
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from controlplane.qd.terminal.included_files import included_folder
+from controlplane.qd.cli_common.included_files import included_folder
 
 __all__ = ["EXAMPLES", "ExampleFile", "examples_folder"]
 

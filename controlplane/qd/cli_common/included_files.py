@@ -9,7 +9,7 @@ import click
 
 import quarterdeck
 from controlplane.base.files.presence import exists
-from controlplane.qd.terminal.common import err, fail
+from controlplane.qd.cli_common.common import err, fail
 
 __all__ = ["included_folder", "write_files"]
 

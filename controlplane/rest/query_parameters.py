@@ -17,7 +17,7 @@ from controlplane.api.stored.watching import parse_resource_version
 from controlplane.kube.errors import ErrorSubject, bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.parameters import flag, integer
+from controlplane.rest.request_parsing import flag, integer
 
 __all__ = ["ListQuery", "check_dry_run", "list_query", "refuse_options", "request_warnings", "write_options"]
 
