@@ -1,7 +1,8 @@
 """The interface through which experiments operate a cluster, whatever runs it.
 
-``local``, ``remote`` and ``machine_cluster`` implement it. Code that is written against it does not ask which of them
-it has. It calls an operation, or asks for a :class:`Capability`, and the implementation says why it refuses.
+``local``, ``remote`` and ``machine_cluster`` implement it. A caller uses an operation, or asks for a
+:class:`Capability`, and the implementation says why it refuses. A fault that exists for only one implementation gets
+that one from ``require_local`` or ``require_machines``.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ import socket
 import sys
 from http.server import BaseHTTPRequestHandler
 from socketserver import TCPServer
+from typing import Any
 
 from controlplane.envtest.lifetime import POLL_S, is_orphan, remove_if_temporary, report
 
@@ -33,6 +34,12 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body or _NO_STORE)
 
+    def do_POST(self) -> None:
+        self.do_GET()
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log no request."""
+
 
 class _Server(TCPServer):
     allow_reuse_address = True
@@ -42,6 +49,11 @@ class _Server(TCPServer):
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.answers = {"/health": b'{"health":"true"}', DATA_DIR_PATH: os.fsencode(folder)}
         super().__init__((host, port), _Handler)
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Print the traceback of a failed request, unless its client has gone away."""
+        if not isinstance(sys.exception(), ConnectionError):
+            super().handle_error(request, client_address)
 
 
 def main(parent: int, words: list[str]) -> int:

@@ -199,7 +199,7 @@ def _documents(file: Path) -> list[Any]:
             data = stream.read(_BYTES_MAX + 1)
         if len(data) > _BYTES_MAX:
             raise ConfigError(f"{file} has more than {_BYTES_MAX} bytes")
-        # Logs may have any bytes, so they go before the decoding. Those of a dump in UTF-16 are found only after it.
+        # Remove the logs before decoding, because they may contain any bytes. In UTF-16, they are found only after it.
         text = re.sub(_LOGS, "", decode_text(re.sub(_LOGS.encode(), b"", data), str(file)))
         try:
             return [parse_json(text)]

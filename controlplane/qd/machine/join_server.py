@@ -215,7 +215,7 @@ class JoinServer:
             self._issuer.check_authority()
             _check_build(newcomer, replaces=await self._check_consent(newcomer, token))
             if newcomer.follows != self._settings():
-                # `qd join` of 0.9.0 asks for the last two keys.
+                # `qd join` of 0.9.0 asks for `non_voting` and `knows_intent`.
                 return {"settings": self._settings(), "non_voting": machine.non_voting, "knows_intent": True}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
