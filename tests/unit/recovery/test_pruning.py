@@ -43,6 +43,12 @@ def test_what_a_rule_keeps(keep: KeepRules, revisions: list[int]) -> None:
     assert kept(keep) == revisions
 
 
+def test_the_snapshots_that_a_restore_has_spared_stay_with_their_log() -> None:
+    removal = decide(SNAPSHOTS, SEGMENTS, (), KeepRules(last=1, spared_ms=SNAPSHOTS[2].created_at_ms), NOW_MS)
+    assert [name.revision for name in removal.kept] == [192, 2, 1]
+    assert removal.segments == (SEGMENTS[0],)
+
+
 def test_the_log_goes_that_the_oldest_snapshot_left_has() -> None:
     removal = decide(SNAPSHOTS, SEGMENTS, (), KeepRules(last=3), NOW_MS)
     assert removal.segments == tuple(SEGMENTS[:190])

@@ -13,7 +13,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc
 from controlplane.replica import app as app_module
-from controlplane.replica.freshness import follow_freshness
+from controlplane.replica.freshness import _prove, follow_freshness
 from controlplane.testing.replicas import InProcessReplicas
 from tests.unit.node.virtual import VirtualClock
 from tests.unit.rest.server_support import MAPS
@@ -41,6 +41,12 @@ async def test_only_an_outage_that_outlasts_an_election_makes_a_replica_stale(be
     stale_s = [at_s for at_s, why in reports if why]
     assert bool(stale_s) == is_noticed
     assert not is_noticed or (stale_s[0] < 4.2 and not reports[-1][1])
+
+
+async def test_a_read_that_never_returns_proves_nothing():
+    """A hung disk also stops the timers of the store."""
+    why = await _prove(lambda _timeout_ms: asyncio.Event().wait(), SystemClock(), 0.01)
+    assert why == "no read was confirmed within 0.01 s"
 
 
 async def test_a_process_that_was_paused_tries_again_before_it_ends_its_watches():
