@@ -23,7 +23,7 @@ VOLUME: Final = "PersistentVolume"
 HELD: Final = f"{GROUP}/held"
 #: The label of the Secrets of ``undo``. Its value is the namespace that was restored.
 UNDO_LABEL: Final = f"{GROUP}/undo"
-INSTALLATION: Final = "the installation keeps its present settings and records"
+INSTALLATION: Final = "the cluster keeps its present settings and records"
 FINISHED: Final = "finished pods must not run again"
 
 _CUSTOM: Final = "custom resources"

@@ -23,8 +23,8 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
 
     Fields that the server sets are ignored. So are objects that the cluster creates itself: Events, Leases, Nodes,
     EndpointSlices, and objects that a controller owns, such as the pods of a Deployment. Existing objects that are not
-    in the manifests stay. New objects get their saved field owners. The installation keeps its present settings, such
-    as those of backups.
+    in the manifests stay. New objects get their saved field owners. The cluster keeps its present settings, such as
+    those of backups.
 
     The server validates each object as a new one, so it may refuse an object that an earlier release accepted. Correct
     that manifest, or restore the whole snapshot, which validates nothing.

@@ -80,9 +80,9 @@ async def restore(
     changes nothing, if the file is damaged, if it belongs to another cluster (--force), or if a replica lacks space or
     the encryption keys.
 
-    The installation stays as it is now: the settings of backups, addresses, nodes, keys and revocations. The command
-    prints where the snapshot differs. If SOURCE is a location of `qd backup enable`, a cluster without backups of its
-    own continues them there, unless another cluster still does.
+    The cluster's configuration stays as it is now: the settings of backups, addresses, nodes, keys and revocations. The
+    command prints where the snapshot differs. If SOURCE is a location of `qd backup enable`, a cluster without backups
+    of its own continues them there, unless another cluster still does.
 
     If no replica runs, the restore creates a new cluster. It restores a local cluster completely. For members on other
     machines, run it once for each with --name, --data-dir, --initial-cluster and --cluster-token, then start them.

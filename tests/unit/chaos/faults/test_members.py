@@ -14,7 +14,7 @@ from controlplane.pb.etcd.rpc_pb2 import Member
 def test_a_replica_that_is_no_member_is_refused_as_a_victim():
     """Regression: the runner crashed with a KeyError."""
     cluster = Mock(seen=ObservedCluster(("r1", "r4"), (), member_ids={"r1": 1}))
-    cluster.local.spec.store = ()
+    cluster.driver.spec.store = ()
     with pytest.raises(TargetError, match="r4 is not a member of the cluster"):
         members.MemberRemove().plan(cluster, ["r4"], {}, SeededRand(1))
 

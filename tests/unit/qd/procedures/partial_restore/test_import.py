@@ -48,7 +48,7 @@ metadata: {{name: quarterdeck-backup, namespace: kube-system}}
 """)
     done = rig.run("snapshot", "import", str(tmp_path))
     assert (done.exit_code, done.stdout) == (0, "namespace/kube-system configured\n")
-    assert "the installation keeps its present settings" in done.stderr
+    assert "the cluster keeps its present settings" in done.stderr
     assert {REBALANCE, "mine"} & set(rig.get(Namespace, "kube-system", "").metadata.annotations) == {"mine"}
 
 
