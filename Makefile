@@ -158,7 +158,7 @@ chaos: setup ## Run the standard chaos experiments; about 10 minutes
 ## SEED=N                  repeat the faults of an earlier run
 ## PROMETHEUS=1            also judge the alerts and metrics
 ## RULES="FILE ..."        the same, with your own rules
-	@for name in $(ONLY); do $(BIN)/qd chaos describe $$name >/dev/null || exit; done
+	@$(foreach name,$(ONLY),$(BIN)/qd chaos describe $(name) >/dev/null &&) true
 	@$(BIN)/qd local up $(CHAOS_UP) --apply examples/web.yaml
 	@$(BIN)/qd chaos run --verbose $(or $(ONLY),--standard) $(if $(SEED),--seed $(SEED)) $(if $(REPEAT),--repeat $(REPEAT)) $(if $(filter-out 0 off no,$(PROMETHEUS)),--prometheus) $(RULES:%=--rules %)
 

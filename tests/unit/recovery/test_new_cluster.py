@@ -118,7 +118,7 @@ def test_keys_keep_their_values_and_versions_and_old_watchers_must_list_again(
     assert restored.get(b"key03") is None
     with pytest.raises(StatusError, match="required revision has been compacted"):
         store.range(rpc_pb2.RangeRequest(key=b"key04", revision=lost.store.revision))
-    assert store.restores == (1, store.revision)
+    assert store.restores == (1, store.revision, False)
     assert restored.put(b"after", b"1") == lost.store.revision + RESTORE_REVISIONS + 1
 
 

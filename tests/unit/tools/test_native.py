@@ -18,7 +18,7 @@ def test_the_copy_has_all_that_the_id_of_a_build_is_made_of(tmp_path: Path) -> N
     """Regression: with NATIVE=on, every replica stopped at its start with FileNotFoundError: .venv/native/node."""
     NATIVE["copy_sources"](tmp_path)
     asked = subprocess.run(
-        [sys.executable, "-P", "-c", "from controlplane.base import http; print(http.__file__)"],
+        [sys.executable, "-P", "-c", "from controlplane.transport.ports import http; print(http.__file__)"],
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
         capture_output=True,
         text=True,

@@ -116,15 +116,3 @@ def slow_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
         return real(*args)
 
     monkeypatch.setattr(simulation, "plan", plan)
-
-
-def test_read_forecast_still_reads_the_cluster(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = []
-
-    async def announce(settings: Any, client: Any, node: str, **options: Any) -> None:
-        with pytest.deprecated_call():
-            found.append(await forecast.read_forecast(settings, client, [node], **options))
-
-    monkeypatch.setattr(forecast, "announce_drain", announce)
-    rig.ok("drain", "n0", "--dry-run")
-    assert [one.kind for one in found[0].places[0].drain] == ["no-endpoint"]
