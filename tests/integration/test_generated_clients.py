@@ -73,6 +73,7 @@ def test_a_client_with_only_server_reflection_works() -> None:
 def test_python_modules_and_their_descriptors_keep_their_names() -> None:
     """Modules that users generated from their own proto files refer to ours by both names."""
     for file in files_of(LAST_RELEASE):
-        import_module(file.name.removesuffix(".proto").replace("/", ".") + "_pb2")
-        assert Default().FindFileByName(file.name).package == file.package
+        name = file.name if file.name.startswith("google/") else f"controlplane/pb/{file.name}"
+        import_module(name.removesuffix(".proto").replace("/", ".") + "_pb2")
+        assert Default().FindFileByName(name).package == file.package
     assert b"controlplane.pb.quarterdeck.v1.api_pb2" in pickle.dumps(api_pb2.GetRequest())

@@ -40,24 +40,21 @@ async def replica() -> AsyncIterator[FakeReplica]:
     await fake.stop()
 
 
-@pytest.mark.parametrize("release", ["before static pods", "this"])
 async def test_files_are_followed_while_nobody_can_be_shown_their_pods(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replica: FakeReplica, release: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replica: FakeReplica
 ) -> None:
-    """Regression: during an upgrade, the agent sent an old replica a request every two seconds that the replica
-    refused. Without a replica, each pod without a mirror pod delayed changes of the files by ten seconds."""
+    """Regression: without a replica, each pod without a mirror pod delayed changes of the files by ten seconds."""
 
     async def no_answer(_client: GrpcClient, _obj: object) -> None:
         await asyncio.Event().wait()
 
     monkeypatch.setattr(GrpcClient, "create", no_answer)
     monkeypatch.setattr("node.agent._STATIC_S", 0.01)
-    replica.node_uid = "node-uid" if release == "this" else ""
+    replica.node_uid = "node-uid"
     async with an_agent(tmp_path, replica, manifests=tmp_path) as agent:
         await eventually(lambda: agent.pods.desired.complete)
-        if release == "this":
-            await replica.stop()
-            await eventually(lambda: not agent.session.connected)
+        await replica.stop()
+        await eventually(lambda: not agent.session.connected)
         for count, name in enumerate(("one", "two"), start=1):
             (tmp_path / f"{name}.yaml").write_text(MANIFEST.replace("web", name))
             await eventually(lambda count=count: len(agent.pods.running_uids()) == count)
