@@ -16,5 +16,5 @@ Chaos Toolkit. ``app`` is the command ``qd chaos app``, and ``causes`` explains 
 
 ``demo`` chooses the experiments of the demo. ``console`` is the command ``qd console``, and ``releases`` unpacks
 earlier releases for rolling upgrades. ``tracebacks`` finds the bugs that logs show. The tools ``relay``, ``clocks`` and
-``damage`` are in ``controlplane.local``, whose map gives the reasons.
+``damage`` are in ``controlplane.qd.local_cluster.faults``, whose map gives the reasons.
 """

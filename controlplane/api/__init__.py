@@ -8,7 +8,8 @@ A write passes these modules in order:
     lifecycle                identity, generation, status and deletion of an object
     writes                   admission, the transaction, and its retries
 
-``server`` assembles these parts for one replica.
+``server`` assembles these parts for one replica. ``open_streams`` ends its long requests, and ``operator_service``
+serves its status, snapshots and restores.
 
 The class in ``kind`` describes a kind, and ``registry`` lists the built-in ones. Most other modules implement a
 subresource (``binding``, ``eviction``, ``scale``) or another version of a kind (``autoscaling_v1``, ``events_v1``).

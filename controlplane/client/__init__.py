@@ -9,6 +9,7 @@ Processes that run an API server import the in-process client (``controlplane.cl
 - For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
 - ``encoded_objects`` saves the memory of large caches.
 - Particular objects: ``storage_objects``, ``backup_objects``. ``backup_upkeep`` tests and prunes volumes' backups.
+- ``restic`` runs the program that stores the files of volumes.
 
 ``metrics`` has the clients' metrics.
 """

@@ -6,5 +6,6 @@
   ``peer_builds`` keeps releases out that are too old.
 - ``builds`` asks any process for its build.
 - ``socket_calls`` connects a replica with its manager process.
+- ``ports`` accepts connections, and has the HTTP port of every process.
 - ``tls`` loads and reloads certificates.
 """

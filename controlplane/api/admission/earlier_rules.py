@@ -1,7 +1,7 @@
 """Let controllers keep creating the objects of workloads that earlier releases accepted.
 
-Earlier releases had fewer rules. A Deployment that they stored may have a template whose pods today's rules refuse, and
-it would lose its pods one by one. So a new object is exempt from the rules that its template breaks if
+Releases before 0.5.0 had fewer rules. A Deployment that they stored may have a template whose pods today's rules
+refuse, and it would lose its pods one by one. So a new object is exempt from the rules that its template breaks if
 
 1. the caller is a controller of the cluster, and
 2. a stored owner of the object is older than today's rules, or breaks them itself.

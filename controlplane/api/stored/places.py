@@ -1,6 +1,6 @@
 """Find objects that may still have the keys that an earlier release gave them.
 
-Earlier releases stored Nodes, Services and Endpoints at other keys than Kubernetes. The leader moves them
+Releases before 0.3.0 stored Nodes, Services and Endpoints at other keys than Kubernetes. The leader moves them
 (``relocation``). The value of :data:`LAYOUT_KEY` tells how far the move is:
 
 - no value: the move has not begun, also in a new cluster, and new objects get old keys too;

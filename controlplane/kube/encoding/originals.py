@@ -1,6 +1,6 @@
 """Hold the JSON of an object in Kubernetes' message without loss.
 
-JSON that an earlier release or a client of the etcd API has stored may have more than the message can hold: unknown
+JSON that a release before 0.6.0 or a client of the etcd API has stored may have more than the message can hold: unknown
 fields, empty lists, or values of a wrong type. The message then carries the original JSON in an unknown protobuf field,
 which copies and comparisons include. The status has an original of its own, because it is written separately.
 

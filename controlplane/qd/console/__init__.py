@@ -9,4 +9,6 @@ these parts:
   pods, and ``applications`` decides whether the applications serve.
 - ``writer`` writes regularly, and ``history`` measures from these writes how well the cluster has served.
 - ``machine`` adds the processes, links and chaos runs of a local cluster.
+
+``live_view`` opens all this for a command.
 """
