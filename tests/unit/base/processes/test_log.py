@@ -6,19 +6,13 @@ import asyncio
 import logging
 import re
 import socket
-import ssl
-import struct
 import warnings
-from collections.abc import Callable
-from pathlib import Path
-from unittest.mock import Mock
+from contextlib import closing
 
 import pytest
 import uvloop
 
 from controlplane.base.processes.process import LEVELS, setup_logging
-from controlplane.base.security.identity import member
-from controlplane.local.pki import Pki
 
 
 def test_a_line_has_time_in_utc_level_part_and_message(capsys: pytest.CaptureFixture[str]) -> None:
@@ -85,41 +79,28 @@ def test_warnings_of_libraries_are_logged(capsys: pytest.CaptureFixture[str]) ->
     assert "W py.warnings" in capsys.readouterr().err
 
 
-async def _answer_a_peer_that_has_reset(folder: Path, answer: Callable[[asyncio.Transport], None]) -> None:
-    loop = asyncio.get_running_loop()
-    files = Pki.create(folder).ensure(member("r1"), ["localhost"])
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    context.load_cert_chain(files.cert, files.key)
-    lost = loop.create_future()
-
-    class Server(asyncio.Protocol):
-        def connection_made(self, transport):
-            self.transport = transport
-
-        def data_received(self, data):
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            client.close()  # sends a reset
-            answer(self.transport)
-
-        def connection_lost(self, exc):
-            lost.set_result(None)
-
-    async with await loop.create_server(Server, "127.0.0.1", 0, ssl=context) as server:
-        plain = socket.create_connection(server.sockets[0].getsockname())
-        wrap = ssl.create_default_context(cafile=files.ca).wrap_socket
-        client = await asyncio.to_thread(wrap, plain, server_hostname="localhost")
-        client.sendall(b"question")
-        await lost
+async def _error_of_a_write_to_a_closed_connection() -> RuntimeError:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *server.getsockname())
+    transport.abort()
+    await asyncio.sleep(0)
+    with pytest.raises(RuntimeError) as caught:
+        transport.write(b"late")
+    return caught.value
 
 
-def test_a_write_to_a_connection_that_was_just_reset_logs_no_traceback(tmp_path, capsys) -> None:
+def _log_of_a_tls_failure(error: Exception, capsys: pytest.CaptureFixture[str]) -> str:
+    """Report an error as uvloop's TLS layer does. Its race with a reset is too rare to be provoked."""
+    setup_logging()
+    with closing(uvloop.new_event_loop()) as loop:
+        loop.call_exception_handler({"message": "Fatal error on SSL protocol", "exception": error})
+    return capsys.readouterr().err
+
+
+def test_a_late_write_of_the_tls_layer_logs_no_traceback(capsys: pytest.CaptureFixture[str]) -> None:
     """Regression: a replica logged one when a partition ended, which failed the experiment."""
-    setup_logging()
-    uvloop.run(_answer_a_peer_that_has_reset(tmp_path, lambda link: [link.write(b"x" * 100_000) for _ in range(3)]))
-    assert capsys.readouterr().err == ""
+    assert _log_of_a_tls_failure(uvloop.run(_error_of_a_write_to_a_closed_connection()), capsys) == ""
 
 
-def test_another_error_on_a_tls_connection_is_logged(tmp_path, capsys) -> None:
-    setup_logging()
-    uvloop.run(_answer_a_peer_that_has_reset(tmp_path, Mock(side_effect=RuntimeError("a defect"))))
-    assert "RuntimeError: a defect" in capsys.readouterr().err
+def test_another_error_on_a_tls_connection_is_logged(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "RuntimeError: a defect" in _log_of_a_tls_failure(RuntimeError("a defect"), capsys)
