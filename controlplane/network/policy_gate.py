@@ -43,7 +43,7 @@ _GETROUTE, _DESTINATION, _LOCAL, _TYPE_AT = 26, 1, 2, 7
 
 @dataclass(frozen=True, slots=True)
 class NodePolicies:
-    """What relays need to know of one node.
+    """The policies of one node, as its relays need them.
 
     Attributes:
         own_range: the addresses of the node's pods.

@@ -132,6 +132,7 @@ class RecoveryPlan:
                 f"LOST: all writes that were acknowledged after entry {chosen.index} and stored only by "
                 f"{', '.join(m.name or f'{m.id:x}' for m in self.lost)}. Their number is unknown"
             )
+            said.append("clients see this as a restore: revisions jump, watches end, and leases are not renewed")
         if chosen.index > chosen.commit_index:
             said.append(
                 f"KEPT: entries {chosen.commit_index + 1} to {chosen.index} of {chosen.name} may never have been "

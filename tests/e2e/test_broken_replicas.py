@@ -46,7 +46,7 @@ async def test_a_leader_that_takes_silence_for_death_runs_two_pods_of_one_ordina
 
 
 @pytest.mark.long
-def test_reads_that_ask_nobody_go_back_in_time_when_a_leader_is_isolated_and_fail_the_set(tmp_path: Path) -> None:
+def test_stale_reads_of_an_isolated_leader_fail_the_standard_experiments(tmp_path: Path) -> None:
     # The cluster has relays, so that its links can be cut without root.
     build, root = BUILDS["stale-reads"], tmp_path / ".quarterdeck"
     cluster = start(build, root, port_base=13_250, hosts="links")

@@ -78,7 +78,7 @@ def test_late_messages_of_a_deposed_leader_do_not_shorten_the_pause() -> None:
         assert stage.leader(but=old).replica.failover.pause_s == pytest.approx(stage.now - began_s, abs=_TOLERANCE_S)
 
 
-def test_the_long_absence_of_the_next_leader_is_no_pause() -> None:
+def test_a_long_partition_of_one_follower_does_not_count_as_a_pause() -> None:
     with Stage() as stage:
         old = stage.leader()
         absent, other = stage.others(old)

@@ -1,4 +1,4 @@
-"""What all commands share. Start with ``common``, which has their settings and their handling of errors.
+"""The parts that all commands share. Start with ``common``, which has their settings and their handling of errors.
 
 - Arguments: ``options`` has the conventions. ``candidates``, ``empty_values``, ``kinds``, ``manifests``,
   ``example_files`` and ``included_files`` read particular arguments.

@@ -38,7 +38,7 @@ _CONFLICTS_MAX: Final = 10
 
 @dataclass(slots=True)
 class ObjectStep:
-    """What a restore does with one object.
+    """The action of a restore for one object.
 
     Attributes:
         fields: the path, the present value and the saved value of each field that is reset.

@@ -68,6 +68,7 @@ def test_the_survivor_goes_on_with_all_it_has_as_the_only_member(tmp_path: Path)
     assert [m.name for m in decided.lost] == ["r2", "r3"]
     said = "\n".join(decided.warnings())
     assert "LOST: all writes that were acknowledged after entry 9 and stored only by r2, r3" in said
+    assert "clients see this as a restore" in said
     assert "KEPT: entries 9 to 9 of r1 may never have been acknowledged" in said
     backup = recover(decided, clock=ManualClock())
     state, membership, term = keys(path, 1)

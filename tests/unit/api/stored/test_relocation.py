@@ -283,7 +283,7 @@ async def test_a_deposed_leader_moves_nothing() -> None:
 
 
 @pytest.mark.parametrize("channel", ["both-places", "snapshot-before-relocation"])
-async def test_a_replica_answers_what_a_leader_of_0_9_0_asks_before_the_move(channel: str) -> None:
+async def test_a_replica_serves_the_relocation_channels_for_a_leader_of_0_9_0(channel: str) -> None:
     leader = Cluster()
     other = Cluster(join=leader, name="r2")
     Relocation(other.kv, other.raft, other.clock)

@@ -12,7 +12,7 @@ def state(tmp_path):
     return tmp_path
 
 
-def test_a_later_note_keeps_what_it_does_not_mention(state):
+def test_updating_the_backup_time_of_a_note_keeps_its_claim(state):
     note_volume(state, "a", claim="shop/db")
     note_volume(state, "a", backup_ms=5_000)
     assert volumes_in(state) == [VolumeNote("a", "shop/db", 5_000), VolumeNote("b")]

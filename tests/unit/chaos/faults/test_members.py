@@ -11,7 +11,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.pb.etcd.rpc_pb2 import Member
 
 
-def test_a_replica_that_is_no_member_is_refused_as_a_victim():
+def test_member_remove_refuses_a_replica_without_a_member_id():
     """Regression: the runner crashed with a KeyError."""
     cluster = Mock(seen=ObservedCluster(("r1", "r4"), (), member_ids={"r1": 1}))
     cluster.driver.spec.store = ()
@@ -19,7 +19,7 @@ def test_a_replica_that_is_no_member_is_refused_as_a_victim():
         members.MemberRemove().plan(cluster, ["r4"], {}, SeededRand(1))
 
 
-async def test_a_new_member_is_promoted_only_after_it_has_told_its_name(monkeypatch):
+async def test_a_learner_is_promoted_only_after_the_member_list_shows_its_name(monkeypatch):
     """Regression: the next fault chose the member, and could not find it by its name."""
     states = [Member(ID=4, isLearner=True), Member(ID=4, isLearner=True, name="r4"), Member(ID=4, name="r4")]
     monkeypatch.setattr(members, "_find", AsyncMock(side_effect=states))
