@@ -140,7 +140,7 @@ class Keyspace:
         self._open_run_starts: list[int] = []
         self._run_starts: dict[int, list[int]] = {}  # for each large revision
         self._dismantled = False
-        self._noted_counts: dict[tuple[KeyRange, int], int] = {}
+        self._noted_counts: dict[tuple[bytes | None, int], tuple[bytes, int]] = {}  # by end and revision
 
     # -- writes
 
@@ -294,13 +294,17 @@ class Keyspace:
     def note_count(self, keys: KeyRange, revision: int, count: int) -> None:
         """Remember the number of keys at a committed revision, which never changes. The oldest note is forgotten."""
         if len(keys.low) + len(keys.high or b"") <= _NOTED_RANGE_BYTES_MAX:
-            self._noted_counts[keys, revision] = count
+            self._noted_counts[keys.high, revision] = keys.low, count
         if len(self._noted_counts) > _NOTED_COUNTS_MAX:
             del self._noted_counts[next(iter(self._noted_counts))]
 
-    def take_count(self, keys: KeyRange, revision: int) -> int | None:
-        """Return and forget the number from :meth:`note_count`. None if there is none."""
-        return self._noted_counts.pop((keys, revision), None)
+    def take_count(self, keys: KeyRange, revision: int) -> tuple[KeyRange, int] | None:
+        """Return and forget the note of a range that has the same end as ``keys``, and does not begin later. The result
+        is the part of that range before ``keys``, and the noted number. None if there is no such note."""
+        noted = self._noted_counts.pop((keys.high, revision), None)
+        if noted is None or noted[0] > keys.low:
+            return None
+        return KeyRange(noted[0], keys.low), noted[1]
 
     @property
     def key_count(self) -> int:

@@ -487,17 +487,17 @@ class Scan:
 
     def _counted(self) -> Generator[bytes, None, int]:
         """Count the keys that the range had at the revision. This subtracts the later changes from the present number,
-        or looks at each key if that is less work."""
+        or looks at each key if that is less work. After an earlier page of a list, it looks only at the keys of the
+        pages that other replicas have served since."""
         keyspace, keys = self._keyspace, self._keys
+        later_revisions = self._newest - self._at
+        retained = keyspace.count_retained(keys)
         noted = keyspace.take_count(keys, self._at)
-        if noted is not None:
-            return noted
-        if self._count_newest is None or self._newest - self._at > keyspace.count_retained(keys):
-            count = 0
-            for versions in keyspace.chunks_at(keys, self._at):
-                count += len(versions)
-                yield b""
-            return count
+        if noted is not None and keyspace.count_retained(noted[0]) < min(later_revisions, retained):
+            skipped = yield from self._counted_one_by_one(noted[0])
+            return noted[1] - skipped
+        if self._count_newest is None or later_revisions > retained:
+            return (yield from self._counted_one_by_one(keys))
         count = self._count_newest
         looked = 0
         for revision in range(self._at + 1, self._newest + 1):
@@ -507,6 +507,13 @@ class Scan:
                 looked += 1
                 if looked % _STEP == 0:
                     yield b""
+        return count
+
+    def _counted_one_by_one(self, keys: KeyRange) -> Generator[bytes, None, int]:
+        count = 0
+        for versions in self._keyspace.chunks_at(keys, self._at):
+            count += len(versions)
+            yield b""
         return count
 
     def _fields(self, versions: list[Version]) -> bytes:

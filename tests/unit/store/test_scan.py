@@ -173,8 +173,10 @@ def test_a_revision_created_during_a_transaction_still_counts_as_a_future_revisi
         finish(driver.store.read_txn(request), lambda: driver.put(b"k/00007", b"new"))
 
 
-def test_the_work_of_a_page_does_not_grow_with_the_writes_since_the_first_page() -> None:
-    """Regression: each page counted its keys from all later revisions, so a list of 150,000 pods took minutes."""
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_the_work_of_a_page_does_not_grow_with_the_writes_since_the_first_page(replicas: int) -> None:
+    """Regression: each page counted its keys from all later revisions, so a list of 150,000 pods took minutes. A client
+    that asks the replicas in turn sends only some of the pages to this one."""
     driver, rand = Driver(), random.Random(1)
     for n in range(10 * KEYS):
         driver.put(b"k/%05d" % n)
@@ -189,10 +191,10 @@ def test_the_work_of_a_page_does_not_grow_with_the_writes_since_the_first_page()
         fields = list(scan.steps())
         scan.close()
         response = e.RangeResponse.FromString(b"".join(fields))
-        assert (response.count, response.more) == (10 * KEYS - 100 * page, True)
+        assert (response.count, response.more) == (10 * KEYS - 100 * replicas * page, True)
         steps.append(len(fields))
-        request.key = response.kvs[-1].key + b"\0"
-    assert max(steps) == steps[0]
+        request.key = b"k/%05d\0" % (100 * replicas * (page + 1) - 1)
+    assert max(steps) <= steps[0] + 1
 
 
 def test_interleaved_lists_at_other_revisions_and_ends_get_their_own_counts() -> None:
