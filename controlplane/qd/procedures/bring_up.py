@@ -25,6 +25,7 @@ from click.core import ParameterSource
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.files.presence import exists
 from controlplane.client import GrpcClient
+from controlplane.client.interface import UnavailableError
 from controlplane.local import pods, ports
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
@@ -151,7 +152,7 @@ async def bring_up(
                 if starts_something:
                     save_grants(root, ())
                 await wait_nodes(cluster, client, waiter)
-                await _apply(client, manifests, waiter)
+                await _apply(cluster, manifests, waiter, timeout_s)
     except asyncio.CancelledError:
         _undo(cluster, before, had_pods=had_pods)
         raise KeyboardInterrupt from None
@@ -253,7 +254,18 @@ def _undo(cluster: LocalCluster, before: list[str], *, had_pods: bool) -> None:
         cluster.down()
 
 
-async def _apply(client: GrpcClient, manifests: Sequence[dict[str, Any]], waiter: Waiter) -> None:
+async def _apply(cluster: LocalCluster, manifests: Sequence[dict[str, Any]], waiter: Waiter, timeout_s: float) -> None:
+    """Apply the manifests, and wait for their workload. The first writes of a new cluster are slow, so each call may
+    take as long as the whole start."""
+    client = GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials(), timeout_ms=int(timeout_s * 1000))
+    try:
+        async with client:
+            await _deploy(client, manifests, waiter)
+    except UnavailableError as error:
+        raise ProcessError(f"cannot apply the manifest: {error}; the logs are in {cluster.root / 'logs'}") from error
+
+
+async def _deploy(client: GrpcClient, manifests: Sequence[dict[str, Any]], waiter: Waiter) -> None:
     deployments: list[tuple[str, str]] = []
     services: list[tuple[str, str]] = []
     for manifest in manifests:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from controlplane.client import GrpcClient
 from controlplane.local import ports
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
+from controlplane.qd.procedures import bring_up
 from controlplane.recovery.encryption import generate_key_file
+from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.local.pods_support import Node
 from tests.unit.local.support import script
 from tests.unit.qd.cli.commands import PORT_BASE, SHAPE, qd
@@ -37,6 +42,23 @@ def test_up_looks_at_the_manifest_before_it_starts_anything(root: Path, program:
     assert result.exit_code == 2
     assert "web.yaml: not valid YAML" in result.stderr
     assert not root.exists()
+
+
+def test_up_retries_the_manifest_for_its_whole_timeout_and_then_names_the_logs(
+    root: Path, program: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the command gave up after 10 s, stopped the cluster, and then blamed the stopped replicas."""
+    clock = JumpingClock()
+    began_s = clock.monotonic()
+    monkeypatch.setattr(bring_up, "GrpcClient", partial(GrpcClient, clock=clock))
+    monkeypatch.setattr(bring_up, "wait_members", AsyncMock())
+    monkeypatch.setattr(bring_up, "wait_nodes", AsyncMock())
+    (tmp_path / "web.yaml").write_text("{apiVersion: v1, kind: ConfigMap, metadata: {name: web}}")
+    result = qd("local", "up", *SHAPE, "--timeout", "20", "--apply", str(tmp_path / "web.yaml"))
+    assert result.exit_code == 1
+    assert "cannot apply the manifest" in result.stderr
+    assert "the logs are in .quarterdeck/logs" in result.stderr
+    assert clock.monotonic() - began_s > 15
 
 
 def test_a_new_cluster_with_a_plain_archive_at_a_url_is_not_created(root: Path, program: Path) -> None:
