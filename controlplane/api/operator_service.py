@@ -57,7 +57,11 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         self, request: operator_pb2.StatusRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> operator_pb2.StatusResponse:
         """The current status of this replica. It needs no other replica, so it is available without a quorum."""
-        return self.status()
+        status = self.status()
+        if request.revision and (state_hash := self._store.state_hash(request.revision)):
+            status.revision = request.revision
+            status.state_hash = state_hash
+        return status
 
     def status(self) -> operator_pb2.StatusResponse:
         """The answer to ``Status``."""

@@ -78,11 +78,11 @@ class OperatorClient:
         self._timeout_s = timeout_ms / 1000
         self._channels = ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
 
-    async def status(self) -> operator_pb2.StatusResponse:
-        """Get the status of the replica."""
+    async def status(self, *, revision: int = 0) -> operator_pb2.StatusResponse:
+        """Get the status of the replica. If it knows the hash of ``revision``, it reports that revision and hash."""
         try:
             response: operator_pb2.StatusResponse = await self._stub().Status(
-                operator_pb2.StatusRequest(), timeout=self._timeout_s
+                operator_pb2.StatusRequest(revision=revision), timeout=self._timeout_s
             )
         except grpc.aio.AioRpcError as error:
             raise to_api_error(error, write=False) from error

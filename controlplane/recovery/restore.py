@@ -439,8 +439,10 @@ class _Restore:
         """Return the state hash that the replicas share at one revision after the commit, that revision, the replicas
         that have the state, and the replicas that were not seen with it."""
         deadline_s = self._clock.monotonic() + _AGREE_S
+        compared = revision  # while writes go on, the replicas' current revisions may never be equal
         while True:
-            answers = await asyncio.gather(*(client.status() for client in self._clients), return_exceptions=True)
+            calls = (client.status(revision=compared) for client in self._clients)
+            answers = await asyncio.gather(*calls, return_exceptions=True)
             heard = [answer for answer in answers if isinstance(answer, operator_pb2.StatusResponse)]
             there = [answer for answer in heard if answer.revision >= revision]
             names = {member.name for answer in heard for member in answer.members if member.name}
@@ -454,6 +456,7 @@ class _Restore:
                     Code.UNAVAILABLE,
                     f"restored at revision {revision}, but the replicas do not report the same state; see `qd status`",
                 )
+            compared = max((answer.revision for answer in there), default=compared)
             await self._clock.sleep(_RETRY_S)
 
 

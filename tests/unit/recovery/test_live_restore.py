@@ -14,6 +14,7 @@ from controlplane.api.operator_service import OperatorService
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError, CorruptStateError, StatusError
 from controlplane.base.rand import SeededRand
+from controlplane.client import OperatorClient
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.etcd.kv import LocalKV
@@ -112,6 +113,33 @@ async def test_the_state_of_the_file_is_on_all_replicas_but_for_the_key_of_the_l
         assert store.state_hash(restored.hash_revision) == restored.state_hash
         assert store.revision >= restored.revision >= store.restores.revision > 1_000_000_000
         assert store.restores.number == 1
+
+
+async def test_restore_is_confirmed_while_writes_keep_the_replicas_at_different_revisions(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: on a busy cluster, a restore ended with "the replicas do not report the same state"."""
+    plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
+    status, turn = OperatorClient.status, asyncio.Lock()
+
+    async def after_a_write(client: OperatorClient, **options: int) -> object:
+        async with turn:
+            await cluster.kv.put(PutRequest(key=b"busy"))
+            return await status(client, **options)
+
+    monkeypatch.setattr(OperatorClient, "status", after_a_write)
+    restored = await restore_live(plan, cluster.endpoints, credentials=None)
+    assert (restored.replicas, restored.behind) == (["r1", "r2", "r3"], [])
+    assert {store.state_hash(restored.hash_revision) for store in cluster.stores} == {restored.state_hash}
+
+
+async def test_restore_is_not_confirmed_if_a_replica_has_another_state_hash(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
+    monkeypatch.setattr(Store, "state_hash", lambda store, revision=0: "bb" if store is cluster.stores[2] else "aa")
+    with pytest.raises(UnavailableError, match="the replicas do not report the same state"):
+        await restore_live(plan, cluster.endpoints, credentials=None)
 
 
 async def test_a_setting_that_changes_while_the_state_is_sent_stays(
