@@ -19,12 +19,12 @@ from controlplane.raft.proposals import Route
 ReadDone = Callable[[int | StatusError], None]
 
 
-@dataclass(slots=True)
 class _Waiter:
-    deadline: float
-    done: ReadDone
-    waits_for_large_entry: bool = True
-    over: bool = False
+    def __init__(self, done: ReadDone, *, waits_for_large_entry: bool) -> None:
+        # This is no dataclass, because the constructor of a dataclass is not compiled.
+        self.done = done
+        self.waits_for_large_entry = waits_for_large_entry
+        self.over = False
 
 
 @dataclass(slots=True)
@@ -92,7 +92,7 @@ class Reads:
 
     def add(self, deadline: float, done: ReadDone, *, waits_for_large_entry: bool = True) -> None:
         """Call ``done`` once this replica has applied everything committed before now, or when ``deadline`` passes."""
-        waiter = _Waiter(deadline, done, waits_for_large_entry)
+        waiter = _Waiter(done, waits_for_large_entry=waits_for_large_entry)
         self._waiting.append(waiter)
         heapq.heappush(self._deadlines, (deadline, next(self._order), waiter))
 

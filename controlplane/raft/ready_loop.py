@@ -118,7 +118,7 @@ class ReadyLoop:
             self._wake_by(self._core.next_wake())
 
     def advance_reads(self) -> None:
-        """Work on a new read, at once if it needs no step."""
+        """Work on new reads, at once if they need no step."""
         if (ready := self._core.advance_reads()) is None:
             self.kick()
         else:

@@ -206,6 +206,7 @@ class Replica:
         self._sync_thread = ThreadPoolExecutor(1, thread_name_prefix="wal-sync")
         self._snapshot_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self._stopping = False
+        self._has_new_reads = False
         #: The applied index when the last step became durable.
         self._durable_index = 0
         self._loop: ReadyLoop | None = None
@@ -667,19 +668,27 @@ class Replica:
     async def _read(self, timeout_ms: int, *, waits_for_large_entry: bool) -> int:
         if self._stopping or self._core is None:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")
-        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[int] = loop.create_future()
         started = self._clock.monotonic()
         deadline = started + timeout_ms / 1000
         self._core.read(deadline=deadline, done=partial(_resolve, future), waits_for_large_entry=waits_for_large_entry)
-        try:
-            if self._loop is not None:
-                self._loop.advance_reads()
-        except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
-            self._fail(error)
+        if not self._has_new_reads:
+            self._has_new_reads = True
+            loop.call_soon(self._advance_reads)
         index = await future
         if self._clock.monotonic() - started > _SLOW_READ_S:
             metrics.SLOW_READ_INDEXES.inc()
         return index
+
+    def _advance_reads(self) -> None:
+        """Work on all reads of one iteration of the event loop, so that they share one round of messages."""
+        self._has_new_reads = False
+        try:
+            if self._loop is not None and not self._stopping:
+                self._loop.advance_reads()
+        except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
+            self._fail(error)
 
     async def change_members(self, change: MemberChange, *, timeout_ms: int) -> tuple[Member, ...]:
         if self._stopping or self._core is None:

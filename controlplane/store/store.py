@@ -456,8 +456,7 @@ class Store:
 
     def scan(self, request: e.RangeRequest) -> Scan | None:
         """Return a :class:`Scan`, which reads the range in steps, or None if the range is short. Close the scan at the
-        end. Raises StatusError."""
-        txn.check_range(request)
+        end. The request must have passed ``txn.check_range``. Raises StatusError."""
         return Scan(self._keyspace, request) if is_large_range(self._keyspace, request) else None
 
     def read_txn(self, request: e.TxnRequest) -> Generator[None, None, e.TxnResponse]:

@@ -63,6 +63,22 @@ async def test_concurrent_writes_share_entries_and_none_is_lost_or_doubled(clust
     assert machine.applied_index < 150
 
 
+@pytest.mark.interpreted
+async def test_reads_that_begin_together_share_one_question(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
+    follower = next(replica for replica in cluster.replicas.values() if not replica.core.engine.is_leader)
+    receive, answered = follower.core.receive_read_message, set()
+
+    def note(peer_id: int, message: Any) -> Ready | None:
+        if message.HasField("read_index_reply"):
+            answered.add(message.read_index_reply.seq)
+        return receive(peer_id, message)
+
+    monkeypatch.setattr(follower.core, "receive_read_message", note)
+    await asyncio.gather(*(follower.read_barrier(timeout_ms=60_000) for _ in range(10)))
+    assert len(answered) <= 1  # none if an election has made this replica the leader
+
+
 async def test_a_write_in_flight_survives_the_stop_of_the_leader(cluster: Cluster) -> None:
     await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
     leader = cluster.leader()
