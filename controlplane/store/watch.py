@@ -4,14 +4,14 @@ A watcher stores no events, so a slow watcher needs no more memory than a fast o
 watcher has not read, the watcher gets a CompactedError.
 
 ``Watcher._from`` is the first revision that may have unread events. None means that there are none. A write does not
-look at every watcher. Watchers of single keys are found in a dictionary, and watchers of prefixes by the distinct
-lengths of the prefixes. Only watchers of other ranges are checked one by one. A large revision wakes all
+look at every watcher. Watchers of single keys are found in a dictionary, and watchers of prefixes in
+:class:`_PrefixIndex`. Only watchers of other ranges are checked one by one. A large revision wakes all
 watchers instead, and each searches it for its own keys.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 
@@ -200,6 +200,49 @@ class Watcher:
         self._wake()
 
 
+class _PrefixIndex:
+    """The watchers of prefixes, by prefix."""
+
+    def __init__(self) -> None:
+        self._groups: dict[bytes, dict[Watcher, None]] = {}
+        self._sorted: list[bytes] = []
+        #: The number of prefixes of each length, the shortest first.
+        self._lengths: dict[int, int] = {}
+
+    def add(self, prefix: bytes, watcher: Watcher) -> None:
+        if prefix not in self._groups:
+            self._groups[prefix] = {}
+            insort(self._sorted, prefix)
+            if len(prefix) not in self._lengths:
+                self._lengths = dict(sorted([*self._lengths.items(), (len(prefix), 0)]))
+            self._lengths[len(prefix)] += 1
+        self._groups[prefix][watcher] = None
+
+    def remove(self, prefix: bytes, watcher: Watcher) -> None:
+        del self._groups[prefix][watcher]
+        if self._groups[prefix]:
+            return
+        del self._groups[prefix]
+        del self._sorted[bisect_left(self._sorted, prefix)]
+        self._lengths[len(prefix)] -= 1
+        if not self._lengths[len(prefix)]:
+            del self._lengths[len(prefix)]
+
+    def groups_of(self, key: bytes) -> list[dict[Watcher, None]]:
+        """Return the watchers of each prefix of the key, the shortest prefix first."""
+        found: list[dict[Watcher, None]] = []
+        at = bisect_right(self._sorted, key)
+        # The last entry up to the key lies between the key and each of its prefixes, so it has these prefixes too.
+        nearest = self._sorted[at - 1] if at else b""
+        for length in self._lengths:
+            prefix = nearest[:length]
+            if len(prefix) < length or not key.startswith(prefix):
+                break
+            if (group := self._groups.get(prefix)) is not None:
+                found.append(group)
+        return found
+
+
 class Watchers:
     """All watchers of one store."""
 
@@ -207,8 +250,7 @@ class Watchers:
         self.keyspace = keyspace
         # Dictionaries are used as ordered sets, so that the order of iteration never depends on memory addresses.
         self._by_key: dict[bytes, dict[Watcher, None]] = {}
-        self._by_prefix: dict[bytes, dict[Watcher, None]] = {}
-        self._prefix_lengths: dict[int, int] = {}
+        self._by_prefix = _PrefixIndex()
         self._by_range: dict[Watcher, None] = {}
         self._all: dict[Watcher, None] = {}
         self._to_wake: list[Watcher] = []
@@ -250,10 +292,7 @@ class Watchers:
         if not range_end:
             self._by_key.setdefault(keys.low, {})[watcher] = None
         elif self._is_prefix(keys):
-            if keys.low not in self._by_prefix:
-                self._by_prefix[keys.low] = {}
-                self._prefix_lengths[len(keys.low)] = self._prefix_lengths.get(len(keys.low), 0) + 1
-            self._by_prefix[keys.low][watcher] = None
+            self._by_prefix.add(keys.low, watcher)
         else:
             self._by_range[watcher] = None
         return watcher
@@ -275,14 +314,7 @@ class Watchers:
             if not exact:
                 del self._by_key[keys.low]
             return
-        group = self._by_prefix[keys.low]
-        del group[watcher]
-        if not group:
-            del self._by_prefix[keys.low]
-            length = len(keys.low)
-            self._prefix_lengths[length] -= 1
-            if not self._prefix_lengths[length]:
-                del self._prefix_lengths[length]
+        self._by_prefix.remove(keys.low, watcher)
 
     def notice(self, revision: int, events: Sequence[KeyEvent]) -> None:
         """Mark the watchers that the events concern. :meth:`flush` wakes them after the whole log entry."""
@@ -295,10 +327,8 @@ class Watchers:
             key = event.key
             if key in self._by_key:
                 self._mark(self._by_key[key], event, revision)
-            for length in self._prefix_lengths:
-                group = self._by_prefix.get(key[:length])
-                if group is not None and len(key) >= length:
-                    self._mark(group, event, revision)
+            for group in self._by_prefix.groups_of(key):
+                self._mark(group, event, revision)
             if self._by_range:
                 self._mark(self._by_range, event, revision)
 

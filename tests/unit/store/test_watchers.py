@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+from functools import partial
+
 import pytest
 
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -50,6 +53,31 @@ def test_a_write_wakes_only_the_watchers_of_its_keys() -> None:
     driver.put(b"/pods/a")
     assert woken == []
     assert watchers[0].poll(10) == []
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_write_wakes_exactly_the_open_watchers_of_its_prefixes(seed: int) -> None:
+    rand, driver = random.Random(seed), Driver()
+    prefixes: dict[Watcher, bytes] = {}
+    woken: list[bytes] = []
+
+    def word() -> bytes:
+        return bytes(rand.choices(b"ab", k=rand.randint(1, 5)))
+
+    for _ in range(100):
+        prefix = word()
+        watcher = driver.store.watches.create(prefix, prefix_end(prefix), 0, wake=partial(woken.append, prefix))
+        prefixes[watcher] = prefix
+        if len(prefixes) > 1 + seed:
+            ended = rand.choice(list(prefixes))
+            ended.cancel()
+            del prefixes[ended]
+        key = word()
+        driver.put(key)
+        assert sorted(woken) == sorted(filter(key.startswith, prefixes.values()))
+        woken.clear()
+        for watcher in prefixes:
+            revisions(watcher)
 
 
 def test_one_poll_reads_a_bounded_part_of_the_history() -> None:
