@@ -32,7 +32,7 @@ import asyncio
 import logging
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -194,11 +194,13 @@ def _seed(sequence: int) -> int:
     return zlib.crc32(_INDEX.pack(sequence))
 
 
-def encode_frame(sequence: int, number: int, records: Iterable[bytes]) -> bytes:
+def encode_frame(sequence: int, number: int, records: Sequence[bytes]) -> bytes:
     """Encode one frame. ``sequence`` is its segment, and ``number`` counts frames in the whole log."""
-    payload = b"".join(records)
-    header = _HEADER.pack(_MAGIC, len(payload), number, zlib.crc32(payload))
-    return b"".join((header, _CRC.pack(zlib.crc32(header, _seed(sequence))), payload, _TRAILER))
+    crc = 0
+    for record in records:
+        crc = zlib.crc32(record, crc)
+    header = _HEADER.pack(_MAGIC, sum(map(len, records)), number, crc)
+    return b"".join((header, _CRC.pack(zlib.crc32(header, _seed(sequence))), *records, _TRAILER))
 
 
 @dataclass(frozen=True, slots=True)

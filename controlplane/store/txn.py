@@ -33,8 +33,8 @@ from controlplane.store.leases import Leases
 from controlplane.store.wire import (
     frame_kv,
     key_of,
-    kv_bytes,
     previous_kvs,
+    put_in_txn,
     put_reply,
     range_header,
     range_kvs,
@@ -192,18 +192,17 @@ def _check(keyspace: Keyspace, leases: Leases, branch: _Branch) -> None:
 def _execute(keyspace: Keyspace, leases: Leases, branch: _Branch, response: e.TxnResponse) -> None:
     response.header.SetInParent()
     response.succeeded = branch.succeeded
-    answers = response.responses
     for kind, op in branch.ops:
-        answer = answers.add()
+        if kind == "request_put":
+            before = _put(keyspace, leases, op)
+            previous = before.frame if before is not None and op.prev_kv else b""
+            response.MergeFromString(put_in_txn(keyspace.revision + 1, previous))
+            continue
+        answer = response.responses.add()
         match kind:
             case "request_range":
                 run_range(keyspace, op, _revision(keyspace), answer.response_range)
                 let_others_run()
-            case "request_put":
-                before = _put(keyspace, leases, op)
-                if before is not None and op.prev_kv:
-                    answer.response_put.prev_kv.ParseFromString(kv_bytes(before.frame))
-                answer.response_put.header.revision = keyspace.revision + 1
             case "request_delete_range":
                 for piece in run_delete(keyspace, leases, op):
                     answer.response_delete_range.MergeFromString(piece)

@@ -141,6 +141,12 @@ def put_reply(revision: int, previous: bytes = b"") -> bytes:
     return b"".join((b"\x52", varint(len(header) + len(previous)), header, previous))
 
 
+def put_in_txn(revision: int, previous: bytes) -> bytes:
+    """Encode one item of a TxnResponse's ``responses``, with the PutResponse of :func:`put_reply`."""
+    operation = b"\x12" + put_reply(revision, previous)[1:]
+    return b"".join((b"\x1a", varint(len(operation)), operation))
+
+
 def previous_kvs(frames: Iterable[bytes]) -> bytes:
     """Encode the ``prev_kvs`` of a DeleteRangeResponse."""
     return b"".join([b"\x1a" + frame[1:] for frame in frames])

@@ -16,6 +16,7 @@ from controlplane.store.wire import (
     event,
     frame_kv,
     plain_put,
+    put_in_txn,
     put_reply,
     range_header,
     range_kvs,
@@ -65,11 +66,13 @@ def test_a_tombstone_is_encoded_as_by_protobuf(revision: int) -> None:
 @pytest.mark.parametrize("value", [None, b"", b"v" * 200, b"v" * 20_000])
 def test_the_reply_to_a_put_is_encoded_as_by_protobuf(revision: int, value: bytes | None) -> None:
     reply = Reply(put=e.PutResponse(header=e.ResponseHeader(revision=revision)))
-    if value is None:
-        assert put_reply(revision) == reply.SerializeToString()
-        return
-    reply.put.prev_kv.CopyFrom(kv_pb2.KeyValue(key=b"k", value=value, mod_revision=7, create_revision=6, version=2))
-    assert put_reply(revision, version_frame(b"k", value, 7, 6, 2, 0)) == reply.SerializeToString()
+    previous = b""
+    if value is not None:
+        reply.put.prev_kv.CopyFrom(kv_pb2.KeyValue(key=b"k", value=value, mod_revision=7, create_revision=6, version=2))
+        previous = version_frame(b"k", value, 7, 6, 2, 0)
+    assert put_reply(revision, previous) == reply.SerializeToString()
+    in_txn = e.TxnResponse(responses=[e.ResponseOp(response_put=reply.put)])
+    assert put_in_txn(revision, previous) == in_txn.SerializeToString()
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
