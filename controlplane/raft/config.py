@@ -47,7 +47,6 @@ class RaftConfig:
             because the engine would otherwise split entries.
         inflight_entries_max: most entries that are appended and not yet committed. Further writes make batches larger
             instead.
-        pace_ms: pause between two steps while writes queue up, so that one sync covers more writes.
         snapshot_entries, snapshot_log_bytes: a snapshot is cut after this many entries or bytes of log. If the state is
             larger than four times ``snapshot_log_bytes``, the limits grow with it, up to eight times their value.
         catch_up_entries: entries kept in the log before a snapshot, so that a follower that was away briefly needs no
@@ -70,7 +69,6 @@ class RaftConfig:
     hastened_retry_max_ms: int = 120
     append_bytes: int = 8 * MIB
     inflight_entries_max: int = 2
-    pace_ms: float = 2.0
     snapshot_entries: int = 10_000
     snapshot_log_bytes: int = 64 * MIB
     catch_up_entries: int = 2_000
@@ -147,7 +145,6 @@ class RaftConfig:
             f"frame ({FRAME_BYTES_MAX} bytes)",
         )
         need(self.inflight_entries_max >= 1, f"entries in flight {self.inflight_entries_max}: want at least 1")
-        need(self.pace_ms >= 0, f"pace {self.pace_ms} ms: want 0 or more")
         need(
             1 <= self.catch_up_entries < self.snapshot_entries,
             f"catch-up entries {self.catch_up_entries}: want 1 to snapshot entries ({self.snapshot_entries})",

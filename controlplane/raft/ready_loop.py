@@ -19,10 +19,6 @@ from controlplane.raft.spacing import Spacing
 from controlplane.raft.storage import Storage
 from controlplane.raft.types import Applied
 
-#: If a step appends at least this many writes, the next step waits briefly for more of them.
-_PACE_FROM_WRITES = 4
-#: After a step that took as long as this many pauses, enough writes are waiting already.
-_LONG_STEP_PACES = 3
 _SLOW_APPLY_S = 0.1
 
 
@@ -131,7 +127,7 @@ class ReadyLoop:
 
     async def run(self, stopping: Callable[[], bool]) -> None:
         """Run steps until ``stopping`` returns True. Any exception from here ends the replica."""
-        core, journal, pace_s = self._core, self._storage.journal, self._config.pace_ms / 1000
+        core, journal = self._core, self._storage.journal
         while not stopping():
             self._kicked, began_s = False, self._clock.monotonic()
             self._before_step()
@@ -158,11 +154,6 @@ class ReadyLoop:
             # If an entry failed to apply during the sync, no snapshot may be cut from the state.
             if not stopping() and (work := self._attend(ready)) is not None:
                 await work
-            if ready.batched >= _PACE_FROM_WRITES and self._clock.monotonic() - began_s < _LONG_STEP_PACES * pace_s:
-                # Many clients write at once, so their next writes arrive in a moment. They can then share one entry and
-                # one sync.
-                await self._clock.sleep(pace_s)
-                has_waited = True
             # If the event loop has run during this step, the next one begins at once, before any woken task runs.
             if not (has_waited and (self._kicked or core.has_work)):
                 await self._next_input()

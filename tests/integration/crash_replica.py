@@ -37,7 +37,6 @@ CONFIG = RaftConfig(
     catch_up_entries=16,
     snapshot_chunk_bytes=4096,
     wal_segment_bytes=6_000,
-    pace_ms=0,
 )
 _TIMEOUT_MS = 3_000
 

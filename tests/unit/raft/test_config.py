@@ -37,7 +37,6 @@ def test_a_configuration_derived_from_user_settings_is_valid(heartbeat: int, low
         ({"append_bytes": 4 * MIB}, "largest log entry"),
         ({"append_bytes": 15 * MIB}, "must fit into a frame"),
         ({"inflight_entries_max": 0}, "entries in flight 0"),
-        ({"pace_ms": -1}, "pace -1 ms"),
         ({"catch_up_entries": 10_000}, "catch-up entries 10000"),
         ({"catch_up_bytes_per_s": 0}, "catch-up rate 0"),
         ({"snapshot_chunk_bytes": 0}, "snapshot chunk 0 bytes"),
