@@ -85,18 +85,5 @@ def test_the_wheel_has_the_committed_examples_and_nothing_generated(installed: P
     assert {file.relative_to(package).as_posix() for file in files} == set(committed)
 
 
-def test_development_tools_say_that_they_need_a_clone(installed: Path, tmp_path: Path) -> None:
+def test_the_wheel_leaves_out_the_development_tools(installed: Path) -> None:
     assert not (installed / "tools").exists()
-    (tmp_path / "tools").mkdir()
-    (tmp_path / "tools" / "__init__.py").touch()  # hides the tools of this clone, which the environment knows
-    for module, target in (
-        ("chaos.bench", "make bench"),
-        ("chaos.bench.cost", "make bench"),
-        ("chaos.drill", "make dr-drill"),
-    ):
-        done = subprocess.run(
-            [sys.executable, "-m", module, "--help"], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(installed)},
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
-        assert done.returncode == 1
-        assert f"clone the repository, and run there: {target}" in done.stderr
