@@ -55,7 +55,10 @@ class KindTable:
         self._by_request_name = {row.request_name: row for row in self._rows}
         self._by_manifest = {(row.api_version, row.kind): row for row in self._rows}
         self._by_path = {(row.api_version, row.resource): row for row in self._rows}
-        self.group_versions = tuple(dict.fromkeys(row.api_version for row in self._rows))
+        #: The kinds of each API version, such as ``apps/v1``.
+        self.by_api_version: dict[str, list[Kind]] = {}
+        for row in self._rows:
+            self.by_api_version.setdefault(row.api_version, []).append(row)
 
     def __iter__(self) -> Iterator[Kind]:
         return iter(self._rows)

@@ -51,18 +51,19 @@ def verbs_of(kind: Kind) -> tuple[str, ...]:
 
 def rows(kinds: ServedKinds, api_version: str) -> list[tuple[Kind, tuple[str, ...]]]:
     """The kinds of one API version and their verbs, in the order in which ``kubectl get all`` shows them."""
-    rows = [*((kind, verbs_of(kind)) for kind in kinds), *_ANSWERED]
-    return sorted((row for row in rows if row[0].api_version == api_version), key=lambda row: row[0].resource)
+    stored = [(kind, verbs_of(kind)) for kind in kinds.by_api_version.get(api_version, ())]
+    answered = [(kind, verbs) for kind, verbs in _ANSWERED if kind.api_version == api_version]
+    return sorted(stored + answered, key=lambda row: row[0].resource)
 
 
 def group_versions(kinds: ServedKinds) -> tuple[str, ...]:
     """All served API versions, such as ``v1`` and ``apps/v1``."""
-    return tuple(dict.fromkeys((*kinds.group_versions, *(kind.api_version for kind, _ in _ANSWERED))))
+    return tuple(dict.fromkeys((*kinds.by_api_version, *(kind.api_version for kind, _ in _ANSWERED))))
 
 
 def serves(kinds: ServedKinds, api_version: str) -> bool:
     """Whether an API version is one of :func:`group_versions`."""
-    return api_version in kinds.group_versions or any(kind.api_version == api_version for kind, _ in _ANSWERED)
+    return api_version in kinds.by_api_version or any(kind.api_version == api_version for kind, _ in _ANSWERED)
 
 
 def subresources(kind: Kind) -> Iterable[tuple[str, str, str, tuple[str, ...]]]:

@@ -64,11 +64,8 @@ def _v3_patch(kind: Kind) -> dict[str, Any]:
 
 def index(kinds: ServedKinds) -> dict[str, Any]:
     """The answer to ``/openapi/v3``, which lists a document for each group and version."""
-    paths = {
-        _path(one): {"serverRelativeURL": f"/openapi/v3/{_path(one)}?hash={digest(one, kinds)}"}
-        for one in group_versions(kinds)
-    }
-    return {"paths": paths}
+    digests = {_path(one): digest(one, kinds.by_api_version.get(one, ())) for one in group_versions(kinds)}
+    return {"paths": {path: {"serverRelativeURL": f"/openapi/v3/{path}?hash={text}"} for path, text in digests.items()}}
 
 
 def document(kinds: ServedKinds, path: str) -> dict[str, Any] | None:
