@@ -35,6 +35,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
     "ENCRYPTED",
+    "ENVELOPE_TAIL",
     "REGISTRY",
     "ClosedError",
     "closed_value",
@@ -122,7 +123,7 @@ def _envelope_head(api_version: str, kind: str) -> bytes:
 
 
 #: Kubernetes writes the two content fields although they are empty.
-_ENVELOPE_TAIL: Final = bytes((0x1A, 0, 0x22, 0))
+ENVELOPE_TAIL: Final = bytes((0x1A, 0, 0x22, 0))
 
 
 def encode(kind: Kind, obj: Any) -> tuple[bytes, bytes]:
@@ -139,7 +140,7 @@ def encode(kind: Kind, obj: Any) -> tuple[bytes, bytes]:
             return encode(kind.stored_kind, stored)[0], raw
         return to_stored(stored, kind.stored_version or kind.api_version), raw
     head = _envelope_head(kind.api_version, kind.kind)
-    return b"".join((head, varint(len(raw)), raw, _ENVELOPE_TAIL)), raw
+    return b"".join((head, varint(len(raw)), raw, ENVELOPE_TAIL)), raw
 
 
 def raw_message(kind: Kind, key: bytes, value: bytes) -> bytes:

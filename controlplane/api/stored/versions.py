@@ -162,8 +162,8 @@ def _wrapped(kind: Kind, obj: Any) -> bytes:
 
 def _content(value: bytes, raw: bytes) -> bytes | range:
     """The position of a message in its envelope, which saves a copy. The message itself if the value lacks it."""
-    start = value.find(raw, 0, len(raw) + 128)
-    return raw if start < 0 else range(start, start + len(raw))
+    end = len(value) - len(storage.ENVELOPE_TAIL)
+    return range(end - len(raw), end) if value.endswith(raw, 0, end) else raw
 
 
 def _replace(older: Stored | None, stored: Stored) -> Stored:
