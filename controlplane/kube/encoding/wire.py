@@ -13,6 +13,8 @@ DELIMITED: Final = 2
 
 
 def varint_at(data: bytes, at: int) -> int:
+    if (first := data[at]) < 0x80:
+        return first
     number = shift = 0
     while data[at] >= 0x80:
         number |= (data[at] & 0x7F) << shift
@@ -28,7 +30,8 @@ def after_varint(data: bytes, at: int) -> int:
 
 def after_field(data: bytes, at: int, tag: int) -> int:
     """Return the end of the field that begins with ``tag`` at ``at``."""
-    at = after_varint(data, at)
+    at = at + 1 if data[at] < 0x80 else after_varint(data, at)  # most tags and lengths have one byte
     if tag & 7 == DELIMITED:
-        return after_varint(data, at) + varint_at(data, at)
+        size = data[at]
+        return at + 1 + size if size < 0x80 else after_varint(data, at) + varint_at(data, at)
     return at + 8 if tag & 7 == FIXED_64 else after_varint(data, at)
