@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched, islice
 from typing import Any, Final
 
 from controlplane.api.stored.changes import BATCH_BYTES, ObjectChange, PartialBatch
@@ -37,6 +38,8 @@ _UNREAD_BYTES_MAX: Final = 1 << 20
 _BOOKMARK_S: Final = 10.0
 #: The time that a reader needs to send an event, in microseconds. The first reader also encodes it.
 _FIRST_READER_US, _READER_US = 300, 30
+#: The readers that are woken together need about this time.
+_TURN_US: Final = 250
 
 #: The id of the kind, and the namespace. Each watch holds its kind, so that Python cannot reuse the id.
 _Key = tuple[int, str]
@@ -59,7 +62,8 @@ class _Reader:
 
     def take(self, since: int) -> list[list[ObjectChange]]:
         """Remove all unread changes, and return those after revision ``since`` in batches."""
-        batches, size_bytes = list[list[ObjectChange]](), BATCH_BYTES
+        batches: list[list[ObjectChange]] = []
+        size_bytes = BATCH_BYTES
         for change in self.unread:
             if change.revision <= since:
                 continue
@@ -134,15 +138,17 @@ class _SharedWatch:
                 if term in self.readers:
                     by_term.setdefault(term, []).append(change)
         for term, changes in by_term.items():
-            size_bytes, work_us = sum([change.size_bytes for change in changes]), _FIRST_READER_US
-            for reader in self.readers.get(term, ()):
+            size_bytes = sum([change.size_bytes for change in changes])
+            readers = self.readers.get(term, ())
+            for reader in readers:
                 if reader.unread_bytes > _UNREAD_BYTES_MAX:
                     self._drop(reader)
                 elif not reader.is_dropped:
                     reader.unread += changes
                     reader.unread_bytes += size_bytes
-                    self._wake(reader, work_us * min(len(changes), 8))
-                    work_us = _READER_US
+            weight = min(len(changes), 8)
+            self._wake(islice(readers, 1), weight * _FIRST_READER_US)
+            self._wake(readers, weight * _READER_US)
         self.revision = self._passing
         return True
 
@@ -152,16 +158,21 @@ class _SharedWatch:
             for reader in readers:
                 if reader.wants_bookmarks:
                     reader.is_bookmark_due = True
-                    self._wake(reader, 2 * _READER_US)
+                    self._wake([reader], 2 * _READER_US)
 
-    def _wake(self, reader: _Reader, work_us: int) -> None:
-        if reader.sleeper is not None:
-            wake_in_turn(self, partial(_resolve, reader.sleeper), work_us)
-            reader.sleeper = None
+    def _wake(self, readers: Iterable[_Reader], work_us: int) -> None:
+        """Wake the readers that sleep, a few in each turn. ``work_us`` is the time that each of them needs."""
+        sleepers = []
+        for reader in readers:
+            if reader.sleeper is not None:
+                sleepers.append(reader.sleeper)
+                reader.sleeper = None
+        for some in batched(sleepers, max(1, _TURN_US // work_us), strict=False):
+            wake_in_turn(self, partial(_resolve, some), work_us * len(some))
 
     def _drop(self, reader: _Reader) -> None:
         reader.unread, reader.unread_bytes, reader.is_dropped = [], 0, True
-        self._wake(reader, _FIRST_READER_US)
+        self._wake([reader], _FIRST_READER_US)
 
     def _drop_readers(self, _task: object) -> None:
         for readers in self.readers.values():
@@ -262,6 +273,7 @@ def _has_history(event: Event) -> bool:
     return event.HasField("prev_kv") or event.kv.create_revision == event.kv.mod_revision
 
 
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
+def _resolve(futures: Iterable[asyncio.Future[None]]) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_result(None)
