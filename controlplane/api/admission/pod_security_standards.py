@@ -27,6 +27,7 @@ LATEST: Final = int(kubernetes_version().partition(".")[2])
 _APP_ARMOR_ANNOTATION: Final = "container.apparmor.security.beta.kubernetes.io/"
 _SECCOMP_ANNOTATION: Final = "seccomp.security.alpha.kubernetes.io/pod"
 _SECCOMP_ANNOTATION_OF_CONTAINER: Final = "container.seccomp.security.alpha.kubernetes.io/"
+_PROBES: Final = ("livenessProbe", "readinessProbe", "startupProbe")
 _PROFILES: Final = ("RuntimeDefault", "Localhost")
 _CAPABILITIES: Final = frozenset({
     "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",
@@ -65,11 +66,13 @@ class Violation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Pod:
-    """A pod that is checked against the standards of a minor version."""
+    """A pod that is checked against the standards of a minor version. ``secured`` are the containers that have a
+    security context."""
 
     annotations: Mapping[str, str]
     spec: PodSpec
     containers: tuple[Any, ...]
+    secured: tuple[Any, ...]
     version: int
 
     @property
@@ -84,11 +87,11 @@ class _Pod:
     def contexts(self) -> Iterator[Any]:
         """Yield the security contexts of the pod and its containers."""
         yield self.spec.securityContext
-        yield from (one.securityContext for one in self.containers)
+        yield from (one.securityContext for one in self.secured)
 
     def setters(self, is_bad: Callable[[Any], object]) -> str:
         """Name the owners of the security contexts for which ``is_bad`` is true, such as ``pod and container "a"``."""
-        names = self.named(lambda one: is_bad(one.securityContext))
+        names = [one.name for one in self.secured if is_bad(one.securityContext)]
         found = ["pod"] if is_bad(self.spec.securityContext) else []
         return " and ".join([*found, *([_listed("container", names)] if names else [])])
 
@@ -98,7 +101,9 @@ def violations(level: str, version: int, annotations: Mapping[str, str], spec: P
     if level == "privileged":
         return []
     ephemeral = (one.ephemeralContainerCommon for one in spec.ephemeralContainers)
-    pod = _Pod(annotations, spec, (*spec.initContainers, *spec.containers, *ephemeral), version)
+    containers = (*spec.initContainers, *spec.containers, *ephemeral)
+    secured = tuple(one for one in containers if one.HasField("securityContext"))
+    pod = _Pod(annotations, spec, containers, secured, version)
     holding = [one for one in _CONTROLS if one.since <= version and (level == "restricted" or not one.is_restricted)]
     replaced = {one.replaces for one in holding}
     found = (one.check(pod) for one in holding if one.check not in replaced)
@@ -166,8 +171,9 @@ def _host_ports(pod: _Pod) -> Violation | None:
 
 def _probe_hosts(pod: _Pod) -> Violation | None:
     def hosts(container: Any) -> set[str]:
-        probes = (container.livenessProbe, container.readinessProbe, container.startupProbe)
-        handlers = (*(one.handler for one in probes), container.lifecycle.postStart, container.lifecycle.preStop)
+        handlers = [getattr(container, name).handler for name in _PROBES if container.HasField(name)]
+        if container.HasField("lifecycle"):
+            handlers += container.lifecycle.postStart, container.lifecycle.preStop
         return {host for one in handlers for host in (one.httpGet.host, one.tcpSocket.host) if host}
 
     return _uses(pod, hosts, "probe or lifecycle host", "probe or lifecycle host")
