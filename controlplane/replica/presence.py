@@ -25,6 +25,6 @@ def presence_in(informers: SharedInformers) -> Callable[[str], bool]:
 
     def may_have(resource: str) -> bool:
         informer = found[resource]
-        return not informer.synced.is_set() or bool(informer.list())
+        return not informer.synced.is_set() or len(informer) > 0
 
     return may_have

@@ -142,7 +142,8 @@ class RbacPolicy:
         self._roles = {(role.namespace, role.name): role for role in roles}
         #: Cache for the rules of aggregated roles, because bindings in many namespaces may refer to the same role.
         self._aggregated: dict[tuple[str, str], tuple[Rule, ...]] = {}
-        self._grants: dict[tuple[str, str], list[_Grant]] = {}
+        #: By the subject and the namespace of the binding, because one subject may be bound in thousands of namespaces.
+        self._grants: dict[tuple[tuple[str, str], str], list[_Grant]] = {}
         #: The subjects that may use every verb on every resource in the whole cluster.
         self._unlimited: set[tuple[str, str]] = set()
         for binding in sorted(bindings, key=lambda one: (one.namespace, one.name)):
@@ -150,7 +151,7 @@ class RbacPolicy:
             if not binding.namespace and any(rule.is_everything for rule in rules):
                 self._unlimited.update(binding.subjects)
             for subject in binding.subjects:
-                self._grants.setdefault(subject, []).append(_Grant(binding, subject, rules))
+                self._grants.setdefault((subject, binding.namespace), []).append(_Grant(binding, subject, rules))
 
     def rules_of_role(self, namespace: str, name: str) -> tuple[Rule, ...] | None:
         """The rules of a Role or, without a namespace, of a ClusterRole. None if there is no such role."""
@@ -178,9 +179,9 @@ class RbacPolicy:
     def _granted(self, user: UserInfo, namespace: str) -> Iterator[_Grant]:
         """The grants that apply in a namespace. If it is empty, those that apply in the whole cluster."""
         for subject in (("User", user.name), *(("Group", group) for group in user.groups)):
-            for grant in self._grants.get(subject, ()):
-                if grant.binding.namespace in ("", namespace):
-                    yield grant
+            yield from self._grants.get((subject, ""), ())
+            if namespace:
+                yield from self._grants.get((subject, namespace), ())
 
     def may_everything(self, user: UserInfo) -> bool:
         """Whether the user may use every verb on every resource in the whole cluster."""
