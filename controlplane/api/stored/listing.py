@@ -39,7 +39,8 @@ __all__ = ["Page", "list_page", "read_page", "token_at", "token_at_newest", "tok
 
 #: In a token, stands for the newest revision.
 _NEWEST: Final = -1
-#: After this many stored bytes, a list lets other tasks run: decoding JSON takes up to 20 ms per megabyte.
+#: After this many stored bytes without a check of its time, a list lets other tasks run: decoding JSON takes up to
+#: 20 ms per megabyte.
 _READ_AT_ONCE_BYTES: Final = 512 * 1024
 #: After this many objects, a list checks whether its time is over: decoding or encoding a Lease takes 0.25 ms.
 _OBJECTS_AT_ONCE: Final = 16
@@ -152,6 +153,7 @@ async def read_page(
                 read_bytes = 0
                 await turns.pause()
             elif not number % _OBJECTS_AT_ONCE:
+                read_bytes = 0
                 await turns.give()
             item = await call_cooperatively(size_bytes, read_listed, kind, found)
             if isinstance(item, UnreadableValue):

@@ -68,6 +68,8 @@ class _BackgroundQueue:
         self._is_long_taken = False
         #: When long and short timed work began in this iteration, by each clock in use. A test may control a clock.
         self._begun_s: dict[tuple[Callable[[], float], bool], float] = {}
+        #: When the slice of this iteration ends, by the clock of the task that has waited for it.
+        self.slice_end_s: dict[Callable[[], float], float] = {}
         #: The loop's time at which the latest slice should have ended. None: no slice is scheduled.
         self._ended_s: float | None = None
         self._gap = Gap()
@@ -86,8 +88,11 @@ class _BackgroundQueue:
         return self._ended_s
 
     def spare_s(self, clock: Clock) -> float:
-        """Return the time for long work that is left in this iteration for a task that has not waited."""
+        """Return the time for long work that is left in this iteration for work that has not waited. So the next phase
+        of a list continues in the slice of the previous phase."""
         self.schedule()
+        if (end_s := self.slice_end_s.get(clock.monotonic)) is not None:
+            return end_s - clock.monotonic()
         return 0.0 if self._is_long_taken else LONG_S - self.elapsed_s(clock, is_long=True)
 
     def elapsed_s(self, clock: Clock, *, is_long: bool) -> float:
@@ -110,6 +115,7 @@ class _BackgroundQueue:
         self.iteration += 1
         self.short_us, self._is_long_taken = SHORT_US, bool(self._long)
         self._begun_s.clear()
+        self.slice_end_s.clear()
         if not (self.wakes or self.steps or self._long):
             self._ended_s = None
             return
@@ -224,6 +230,7 @@ class CooperativeLoop:
         """Let other tasks run now. Call this before a part that takes a whole slice: such parts run one at a time,
         however many tasks have one."""
         self._run_for(await self._queue.next_long_turn(has_worked=self._iteration >= 0))
+        self._queue.slice_end_s[self._clock.monotonic] = self._end_s
 
     def _run_for(self, seconds: float) -> None:
         self._iteration, self._end_s = self._queue.iteration, self._clock.monotonic() + seconds

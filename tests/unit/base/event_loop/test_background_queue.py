@@ -95,6 +95,18 @@ def test_long_work_gets_a_share_of_a_busy_loop() -> None:
     assert took_s < 4 * 2_000 * PART_S
 
 
+def test_work_in_several_phases_gets_the_same_share_and_no_longer_slices() -> None:
+    """Regression: a list that had read its page gave up the rest of its slice, and waited again to encode the page."""
+    busy = BusyLoop(0.005)
+
+    async def phases() -> float:
+        return sum([await busy.long_work(25) for _ in range(80)])
+
+    [took_s] = busy.run(phases())
+    assert took_s < 4 * 2_000 * PART_S
+    assert max(one.total() for one in busy.iterations) * PART_S <= SHORT_US / 1e6 + LONG_S_MAX
+
+
 def test_first_parts_that_take_long_do_not_add_up() -> None:
     busy = BusyLoop()
 
