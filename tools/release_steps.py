@@ -48,6 +48,7 @@ _QD: Final = Path(sys.executable).with_name("qd")
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
 _PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
+_FORECAST_TEST: Final = "tests/e2e/test_forecast_stock.py"
 _HOST_TESTS: Final = "tests/real_host"
 _CLIENT_TESTS: Final = "tests/e2e/test_grpc_examples.py"
 _BLOCKING_FILES: Final = (
@@ -57,7 +58,7 @@ _BLOCKING_FILES: Final = (
     "tests/e2e/test_snapshots.py",
 )
 #: These tests need the control plane of Kubernetes, whose build takes longer than a test may.
-_COMPARISONS: Final = ("tests/autoscaler_diff/", "tests/controller_diff/")
+_COMPARISONS: Final = "tests/autoscaler_diff/"
 _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
 #: An experiment is repeated if it was inconclusive, for example because the machine stalled.
 _EXPERIMENT_RUNS_MAX: Final = 3
@@ -313,7 +314,7 @@ def _simulate(module: str, *words: object) -> None:
 
 def _forecasts(seed: int) -> None:
     install_long_programs()
-    _pytest("tests/e2e/test_forecast_stock.py", FORECAST_SEEDS=",".join(map(str, range(seed, seed + 20))))
+    _pytest("-m", "long", _FORECAST_TEST, FORECAST_SEEDS=",".join(map(str, range(seed, seed + 20))))
 
 
 _SEARCHES: Final[Mapping[str, Callable[[int], None]]] = {
@@ -334,10 +335,12 @@ _SEARCHES: Final[Mapping[str, Callable[[int], None]]] = {
 
 
 def _long_files() -> Iterator[str]:
-    """Yield the files with long tests, except those of the steps ``upgrade`` and ``real-host``."""
+    """Yield the files with long tests, except those of the steps ``upgrade``, ``real-host`` and ``searches``."""
     for path in sorted(ROOT.glob("tests/**/test_*.py")):
         file = path.relative_to(ROOT).as_posix()
-        if "pytest.mark.long" in path.read_text() and not file.startswith((*_UPGRADE_TESTS, _HOST_TESTS)):
+        if "pytest.mark.long" in path.read_text() and not file.startswith(
+            (*_UPGRADE_TESTS, _HOST_TESTS, _FORECAST_TEST)
+        ):
             yield file
 
 
@@ -416,5 +419,5 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
     "calibration": _rotating(_make, "calibrate"),
     "real-calibration": _rotating(_make, "calibrate", "REAL=1"),
     "test-long/clients": _rotating(_without_tracebacks()(_long_goal), "clients"),
-    **{f"test-long/{goal}": _rotating(_long_goal, goal) for goal in ("lowest", "pythons", "sim")},
+    **{f"test-long/{goal}": _rotating(_long_goal, goal) for goal in ("lowest", "pythons")},
 }

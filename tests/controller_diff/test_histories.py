@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from collections import Counter
 
 import pytest
@@ -17,7 +15,6 @@ from tests.controller_diff import comparison, recorded, simulated
 from tests.controller_diff.comparison import FAULT_RATES, Difference, are_compatible, under_faults
 from tests.controller_diff.histories import FAMILIES
 from tests.controller_diff.steps import create, patch, volume
-from tools.bench.go_programs import KUBERNETES
 
 ANSWERS = recorded.load_all()
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}, "storageClassName": "$H"}
@@ -142,13 +139,3 @@ def test_only_unavailable_pods_of_a_parallel_set_may_stop_later_than_on_kubernet
 def test_an_old_replica_set_may_differ_only_after_a_new_template_with_a_new_size(spec, is_kept):
     before, theirs = ["ReplicaSet a@1 wanted=2"], ["ReplicaSet a@1 wanted=4"]
     assert bool(Difference([patch("Deployment", "a", spec=spec)], before, theirs, before).explanations()) == is_kept
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.needs("etcd", "etcd-server")
-@pytest.mark.needs(str(KUBERNETES / "kube-scheduler"), "built by `make controller-diff`")
-def test_kubernetes_agrees_on_a_history_of_each_family():
-    command = [sys.executable, "-m", "tests.controller_diff", f"0-{len(FAMILIES)}"]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr

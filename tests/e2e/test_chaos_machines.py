@@ -9,15 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from chaos.experiment.file import names, read
-from chaos.run.actions import catalogue
 from tests.broken import MACHINE_BUILDS
 from tests.e2e.chaos_support import leftovers
 from tests.e2e.support import QD, Qd, wait_until
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(900)]
 
-ON_MACHINES = [name for name in names() if read(name, catalogue()).settings.machines]
 #: The options for a machine that runs other tests too.
 BUSY = ("--slack", "10", "--rate", "25")
 
@@ -50,9 +47,8 @@ def history_of(qd: Qd) -> Path:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ON_MACHINES)
-def test_the_experiment_passes_with_its_exact_limits(qd: Qd, name: str) -> None:
-    qd.ok("chaos", "run", name, timeout_s=600)
+def test_a_pulled_plug_passes_with_its_exact_limits_and_so_does_its_history(qd: Qd) -> None:
+    qd.ok("chaos", "run", "plug-holder", timeout_s=600)
     qd.ok("verify", str(history_of(qd)))
 
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 PORT_BASE = 20_150
 PAGES = "\n".join(page.read_text() for page in (REPOSITORY / "README.md", *sorted(REPOSITORY.glob("docs/*/*.md"))))
-#: Commands with sudo create their own machines, and test_chaos_machines.py runs them.
+#: Commands with sudo create their own machines, and each is a step of the rotation.
 NAMES = sorted(set(re.findall(r"(?:^|`|\$ )qd (?:-n \w+ )?chaos run ([a-z][a-z-]+)[\s`]", PAGES, re.MULTILINE)))
 BLOCKS = [text for text in re.findall(r"^```yaml\n(.*?)^```", PAGES, re.MULTILINE | re.DOTALL) if "tolerance:" in text]
 

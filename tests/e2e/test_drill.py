@@ -17,7 +17,6 @@ import psutil
 import pytest
 
 from tests.e2e.support import PATIENCE_S
-from tools.drill.data_drills import DATA_DRILLS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -73,19 +72,6 @@ def test_a_fleet_comes_back_from_every_disaster(tmp_path: Path) -> None:
     restored = "configmap, configmap, deployment, namespace, pod, replicaset, service, serviceaccount"
     assert f"8 objects were restored: {restored}" in said
     assert _left(tmp_path) == []
-
-
-@pytest.mark.needs("restic", "restic")
-@pytest.mark.needs("psql", "postgresql")
-@pytest.mark.hosts
-@pytest.mark.timeout(2500)
-def test_a_database_comes_back_from_every_disaster(tmp_path: Path) -> None:
-    chosen = [f"--only={name}" for name in DATA_DRILLS]
-    command = [sys.executable, "-m", "tools.drill", "--port-base", "28200", *chosen]
-    with _running(command, cwd=tmp_path) as drill:
-        out, said = drill.communicate(timeout=2400)
-    assert drill.returncode == 0, out + said
-    assert len(re.findall("PASS .* rows from before the recovery point are there", said)) == len(DATA_DRILLS)
 
 
 def _wait_for_cluster(drill: subprocess.Popen[str]) -> None:

@@ -25,6 +25,7 @@ def test_exactly_one_step_runs_the_long_tests_of_each_file(monkeypatch):
     for name, step in STEPS.items():
         if name.startswith(("test-long/tests", "upgrade", "real-host")):
             step.run()
+    STEPS["searches/forecast"].run(1)
     files = [path.relative_to(ROOT) for path in ROOT.glob("tests/**/test_*.py")]
     long = [file for file in files if "pytest.mark." + "long" in (ROOT / file).read_text()]
     assert len(long) > 50
