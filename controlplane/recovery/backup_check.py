@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.raft.snapshots import read_snapshot_file
+from controlplane.recovery.lost_quorum import TERM_BUMP
 from controlplane.recovery.names import ArchivedLog, SegmentName, SnapshotName
 from controlplane.recovery.repository import Repository
 from controlplane.store.store import Store
@@ -27,13 +31,15 @@ def audit(repository: Repository, scratch: Path, *, say: Callable[[str], None] =
             _check_snapshot(repository, name, scratch, found)
         except CorruptStateError as error:
             found.problems.append(str(error))
-    terms: dict[int, set[int]] = {}
-    for segment in found.segments:
-        try:
-            _check_segment(repository, segment, terms, found)
-        except CorruptStateError as error:
-            found.problems.append(str(error))
-    found.problems += _gaps(found)
+    histories = _histories(found)
+    for history in histories:
+        terms: dict[int, set[int]] = {}
+        for segment in history.segments:
+            try:
+                _check_segment(repository, segment, terms, found)
+            except CorruptStateError as error:
+                found.problems.append(str(error))
+        found.problems += _gaps(history, has_ended=history is not histories[-1])
     return found
 
 
@@ -45,6 +51,32 @@ class Audit:
     segments: Sequence[SegmentName]
     problems: list[str] = field(default_factory=list)
     unread: int = 0
+
+
+@dataclass(slots=True)
+class _History:
+    """The backups between two recoveries that may have lost writes. No log continues across such a recovery."""
+
+    snapshots: list[SnapshotName] = field(default_factory=list)
+    segments: list[SegmentName] = field(default_factory=list)
+
+
+def _histories(found: Audit) -> list[_History]:
+    """Split the backups at each jump of both the term and the revision. Only such a recovery causes both."""
+    states = [(name.term, name.revision) for name in found.snapshots]
+    states += [(name.last_term, name.revision) for name in found.segments if name.revision]
+    first_terms = [
+        term - term % TERM_BUMP
+        for (term_before, revision_before), (term, revision) in pairwise(sorted(states))
+        # The lost writes make the jump of the revision smaller.
+        if term // TERM_BUMP > term_before // TERM_BUMP and revision - revision_before > RESTORE_REVISIONS // 2
+    ]
+    histories = [_History() for _ in range(len(first_terms) + 1)]
+    for snapshot in found.snapshots:
+        histories[bisect_right(first_terms, snapshot.term)].snapshots.append(snapshot)
+    for segment in found.segments:
+        histories[bisect_right(first_terms, segment.last_term)].segments.append(segment)
+    return histories
 
 
 def _check_snapshot(repository: Repository, name: SnapshotName, scratch: Path, found: Audit) -> None:
@@ -94,12 +126,14 @@ def _check_segment(repository: Repository, name: SegmentName, terms: dict[int, s
         index = header.last_index + 1
 
 
-def _gaps(found: Audit) -> list[str]:
+def _gaps(history: _History, *, has_ended: bool) -> list[str]:
     """Describe the entries that are missing between the oldest snapshot and the end of the archived log."""
-    if not found.snapshots:
-        return ["the archive has log segments, but no snapshot that they could be applied to"] if found.segments else []
-    log = ArchivedLog(found.segments)
-    index = min(name.index for name in found.snapshots)
+    if not history.segments:
+        return []
+    if not history.snapshots:  # those of a history that has ended may have expired
+        return [] if has_ended else ["the archive has log segments, but no snapshot that they could be applied to"]
+    log = ArchivedLog(history.segments)
+    index = min(name.index for name in history.snapshots)
     gaps = []
     while index < log.last:
         end = log.end_of_run(index)
@@ -111,4 +145,6 @@ def _gaps(found: Audit) -> list[str]:
             index = following.first - 1
         else:
             break
+    if has_ended and index < (newest := max(name.index for name in history.snapshots)):
+        gaps.append(f"the log has a gap: entries {index + 1} to {newest} are missing")
     return gaps

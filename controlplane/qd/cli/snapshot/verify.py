@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from controlplane.base.formats.wording import counted
 from controlplane.qd.cli.recovery_options import CLUSTER_OPTION, KEY_OPTION
 from controlplane.qd.cli_common.common import coroutine, err, fail
 from controlplane.qd.cli_common.options import output_option
@@ -82,7 +83,7 @@ def _verify_place(place: str, key_file: Path | None, cluster: str | None, output
             json.dumps({**counts, "covered": [asdict(s) for s in stretches], "problems": found.problems}, indent=2)
         )
         if found.problems:
-            fail(f"{len(found.problems)} problems")
+            fail(counted(len(found.problems), "problem"))
         return
     for stretch in stretches:
         click.echo(
@@ -97,5 +98,5 @@ def _verify_place(place: str, key_file: Path | None, cluster: str | None, output
     for problem in found.problems:
         click.echo(problem)
     if found.problems:
-        fail(f"{len(found.problems)} problems")
+        fail(counted(len(found.problems), "problem"))
     click.echo("OK")

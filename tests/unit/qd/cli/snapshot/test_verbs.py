@@ -90,7 +90,7 @@ def test_verify_says_ok_or_what_is_wrong(life: Life, tmp_path: Path) -> None:
     assert (result.exit_code, "checksum does not match" in result.stderr) == (1, True)
     damage(life.archive(2, 3))
     result = qd("verify", life.root)
-    assert (result.exit_code, "is damaged" in result.stdout, "1 problems" in result.stderr) == (1, True, True)
+    assert (result.exit_code, "is damaged" in result.stdout, "1 problem\n" in result.stderr) == (1, True, True)
     result = qd("verify", life.root, "-o", "json")
     (problem,) = json.loads(result.stdout)["problems"]
     assert (result.exit_code, "is damaged" in problem) == (1, True)
