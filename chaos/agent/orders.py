@@ -291,14 +291,14 @@ class Orders:
                 )
                 async with asyncio.timeout(_START_S):
                     await child.wait()
-            except OSError as error:
-                raise StatusError(Code.INTERNAL, f"{process.start[0]}: {error.strerror or error}") from error
             except TimeoutError as error:
                 child.kill()
                 await child.wait()
                 raise StatusError(
                     Code.DEADLINE_EXCEEDED, f"{process.start[0]} did not finish within {_START_S:g} s"
                 ) from error
+            except OSError as error:
+                raise StatusError(Code.INTERNAL, f"{process.start[0]}: {error.strerror or error}") from error
             if child.returncode != 0:
                 words.seek(0)
                 text = words.read(_WORDS_BYTES_MAX).decode(errors="replace").strip()
