@@ -10,6 +10,7 @@ from controlplane.cloud import node_marks
 from controlplane.cloud.scale_down import DrainHistory
 from controlplane.kube import movable_addresses
 from controlplane.kube.api_service import REPLICA_HOSTS
+from controlplane.kube.backups import RESTORE, RestoreOrder
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.volume_history import HISTORY, ReplacedFiles, VolumeHistory
 from controlplane.kube.volumes import LOCAL_PROVISIONER, SELECTED_NODE
@@ -241,3 +242,17 @@ def test_a_node_is_not_given_back_while_its_machine_may_vanish():
         nodes = [node("a"), node_marks.removal_requested(closed("b", 200), NOW_S - seconds)]
         made = plan(nodes, [], [state(nodes, size_min=2)])
         assert (bool(made.cancel), made.remove) == (is_given_back, {})
+
+
+@pytest.mark.parametrize("order", [RestoreOrder(node="b"), RestoreOrder(old_node="b")], ids=["target", "source"])
+def test_both_nodes_of_a_moving_volume_stay(order):
+    moving = make.volume({"csi": {"driver": LOCAL_PROVISIONER, "volumeAttributes": {"node": "a"}}})
+    moving.metadata.annotations[RESTORE] = order.encode()
+    assert not plan([node("a"), due("b")], [HALF], storage=StorageTables([], [moving])).close
+
+
+def test_a_node_that_a_user_has_uncordoned_during_its_drain_stays():
+    reopened = node_marks.closed(node("b"), NOW_S - 10)
+    reopened.spec.unschedulable = False
+    decided = plan([node("a"), reopened], [HALF])
+    assert (decided.remove, decided.cancel) == ({}, {"b": "it is not cordoned"})

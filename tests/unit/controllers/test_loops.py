@@ -388,6 +388,7 @@ async def test_deleting_a_deployment_takes_everything_it_owns() -> None:
         assert w.api.all(Pod) == []
 
 
+@pytest.mark.quick
 async def test_orphaning_leaves_the_pods_and_their_set() -> None:
     async with world() as w:
         await w.lead()

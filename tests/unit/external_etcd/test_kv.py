@@ -191,6 +191,7 @@ async def test_however_many_calls_want_a_token_one_is_asked_for() -> None:
     assert {m.get("token") for m in only.metadata} == {"token-1"}
 
 
+@pytest.mark.quick
 async def test_a_slow_check_of_the_password_outlives_the_call_that_began_it() -> None:
     """Regression: on a busy machine, no check was answered within its 2 s, and the replica never became ready."""
     async with member() as only:

@@ -299,3 +299,11 @@ def _with(state_bytes: int, log_bytes: int) -> Leader:
     leader.core.config = replace(leader.core.config, snapshot_log_bytes=100)
     leader.core.bytes_since_snapshot = log_bytes
     return leader
+
+
+def test_the_log_on_disk_is_kept_back_to_the_oldest_kept_snapshot() -> None:
+    """If the newest snapshot is damaged, a start needs the entries after the one before it."""
+    leader = Leader()
+    leader.snapshots._journal = SimpleNamespace(first_index=INDEX + 100)
+    run_now(leader.snapshots._prune())
+    assert leader.snapshots.compact_to == INDEX

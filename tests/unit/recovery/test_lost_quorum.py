@@ -233,6 +233,7 @@ def test_done_again_with_the_directories_in_another_order_it_goes_on_from_the_sa
     assert keys(path, 1)[0] == {f"k{n}": f"v{n}" for n in range(2, 7)}
 
 
+@pytest.mark.quick
 def test_who_was_not_chosen_is_no_survivor_of_a_later_loss(tmp_path: Path) -> None:
     """Regression: such a directory was judged like any other, and the command could report "nothing acknowledged is
     lost"."""

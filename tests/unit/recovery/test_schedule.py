@@ -97,6 +97,7 @@ async def test_a_failure_is_counted_logged_and_tried_again(
         assert len(rig.life.repository.snapshots()) == 1
 
 
+@pytest.mark.quick
 async def test_a_store_that_hangs_holds_up_nobody() -> None:
     """The worker gives up on the operation, refuses the next ones at once, and does not delay the end of the
     process."""

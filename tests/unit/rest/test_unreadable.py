@@ -121,6 +121,7 @@ async def test_over_grpc_only_an_agent_gets_an_incomplete_list() -> None:
     assert len((await listed(identity.node("n1"))).items) == 1  # type: ignore[attr-defined]
 
 
+@pytest.mark.quick
 async def test_a_pod_is_not_evicted_while_a_budget_in_its_namespace_is_unreadable() -> None:
     cluster = await Cluster().start()
     await cluster.create(pod("p"))

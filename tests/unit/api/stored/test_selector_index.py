@@ -57,6 +57,7 @@ async def test_a_list_reads_only_the_pods_of_its_node_and_the_changed_pods(monke
     assert [storage.name_in_key(PODS, key)[1] for key in keys] == ["late", "p06", "p07"]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_index_agrees_with_a_list_of_all_pods_after_any_changes(seed: int) -> None:
     cluster, rand = await with_pods(6), SeededRand(seed)

@@ -9,6 +9,7 @@ import sys
 import tracemalloc
 from contextlib import chdir
 from pathlib import Path, PurePath
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,6 +28,7 @@ def test_directories_and_links_are_made_below_the_root(tmp_path: Path) -> None:
     assert (tmp_path / "a/c/link").readlink() == Path("/new")
 
 
+@pytest.mark.quick
 def test_links_are_not_followed(tmp_path: Path) -> None:
     root, foreign = tmp_path / "root", tmp_path / "foreign"
     for directory in (root, foreign):
@@ -122,3 +124,14 @@ def test_the_memory_for_a_removal_does_not_grow_with_the_lengths_of_all_paths(tm
         tracemalloc.stop()
     assert peak_bytes < 5_000_000
     assert not (tmp_path / "top").exists()
+
+
+@pytest.mark.quick
+def test_a_tree_stays_while_the_kernel_lists_a_mount_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mounted = tmp_path.resolve() / "tree" / "mounted"
+    mounted.mkdir(parents=True)
+    mounts = [SimpleNamespace(mount_point=str(mounted))]
+    monkeypatch.setattr("controlplane.base.files.directories.read_mounts", lambda: mounts)
+    with pytest.raises(OSError, match="a file system is mounted there"):
+        remove_tree(mounted.parent)
+    assert mounted.exists()

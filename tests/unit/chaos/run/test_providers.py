@@ -163,6 +163,7 @@ async def test_http_requests_are_sent_as_chaos_toolkit_sends_them(
     assert answer["body"] == body
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("method", "retries", "sent"), [("GET", 0, 1), ("GET", 2, 3), ("POST", 2, 1)])
 async def test_only_idempotent_requests_are_retried_after_they_were_sent(
     trial: Trial, received: list[str], method: str, retries: int, sent: int

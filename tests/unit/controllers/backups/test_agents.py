@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 from controlplane.base.clock import ManualClock
 from controlplane.controllers.backups.agents import AgentJobs
 from controlplane.pb.k8s.core_v1_pb2 import Node
@@ -78,3 +80,22 @@ async def test_the_progress_of_the_gateway_keeps_a_waiting_job_alive() -> None:
         await node.answer("relay")
         node.jobs.enforce_deadlines()
     assert not node.job.status.error
+
+
+def test_a_job_fails_if_its_agent_does_not_answer() -> None:
+    node = SavingNode()
+    node.clock.advance(30)
+    node.jobs.enforce_deadlines()
+    assert (node.job.status.done, node.job.status.error) == (True, "the agent of node plain does not answer")
+
+
+@pytest.mark.parametrize(("seconds", "progress", "why"), [(600, "", "no progress"), (48 * 3_600, "1", "not done")])
+async def test_a_job_that_stalls_or_never_ends_fails(seconds: int, progress: str, why: str) -> None:
+    node = SavingNode()
+    await node.answer("relay")
+    node.clock.advance(seconds)
+    node.gateway_progress = progress
+    await node.answer("relay")
+    node.jobs.enforce_deadlines()
+    assert node.job.status.done
+    assert node.job.status.error.startswith(why)

@@ -81,6 +81,7 @@ async def test_objects_that_own_each_other_go_together(deleted: Sequence[str]) -
         assert len(looks) < 30
 
 
+@pytest.mark.quick
 async def test_an_object_without_a_namespace_stays_though_it_names_an_owner_in_one() -> None:
     """Regression: the API refused the request for the owner, and the collector repeated it for ever."""
     async with collecting() as (w, looks):
@@ -92,6 +93,7 @@ async def test_an_object_without_a_namespace_stays_though_it_names_an_owner_in_o
         assert looks == []
 
 
+@pytest.mark.quick
 async def test_an_owner_goes_when_its_last_dependent_no_longer_blocks_it() -> None:
     async with collecting() as (w, _):
         own(w, "b", "a")

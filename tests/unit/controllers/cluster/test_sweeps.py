@@ -6,6 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
 from controlplane.client.shared import SharedInformers
@@ -32,6 +34,7 @@ async def swept(controller: Any, key: str, objects: list[Any]) -> list[str]:
     return deleted
 
 
+@pytest.mark.quick
 async def test_only_events_beyond_their_lifetime_are_deleted() -> None:
     ages_s = 0, EVENT_TTL_S - 1, EVENT_TTL_S, 100 * EVENT_TTL_S
     events = [Event(metadata={"name": str(age_s)}, lastTimestamp={"seconds": NOW_S - age_s}) for age_s in ages_s]

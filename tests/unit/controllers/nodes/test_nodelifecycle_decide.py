@@ -436,3 +436,22 @@ def test_an_explicit_toleration_decides_for_every_pod(kind: str, seconds: int) -
     case.spec.tolerations.add(key=UNREACHABLE_TAINT[0], operator="Exists", tolerationSeconds=seconds)
     add_default_tolerations(case.spec)
     assert given_up_after_s(case, lambda pod: False) == seconds
+
+
+def test_old_heartbeats_do_not_make_a_node_alive_while_its_replica_is_silent_or_late() -> None:
+    assert at(HEARD, 1.1, source_after_s=0.0) is NodeHealth.UNSURE
+    assert at(replace(HEARD, source_late_s=120.0), 20.0) is NodeHealth.UNSURE
+
+
+@pytest.mark.parametrize(("cut_off_s", "evicts"), [(199.0, False), (100.0, True)])
+def test_no_pod_is_evicted_while_the_agents_return_after_a_cut(cut_off_s: float, evicts: bool) -> None:
+    contacts = {"a": DEAD, "b": ALIVE, "c": ALIVE}
+    decision = whole(decide([node(name) for name in contacts], contacts.get, 200.0, CONFIG, cut_off_s=cut_off_s))
+    assert any(isinstance(intent, EvictPods) for intent in decision.intents) == evicts
+
+
+@pytest.mark.parametrize(("revision", "evicts"), [(CONFIG.restore_revisions + 100, False), (100, True)])
+def test_no_pod_is_evicted_while_an_agent_may_search_for_the_restored_cluster(revision: int, evicts: bool) -> None:
+    contacts = {"a": NEVER, "b": ALIVE, "c": ALIVE}
+    decision = whole(decide([node(name) for name in contacts], contacts.get, 200.0, CONFIG, revision=revision))
+    assert any(isinstance(intent, EvictPods) for intent in decision.intents) == evicts

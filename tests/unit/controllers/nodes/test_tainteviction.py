@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.fakes.world import World, world
 from tests.unit.scheduler.objects import pod
@@ -55,6 +57,7 @@ async def test_a_taint_evicts_who_does_not_tolerate_it_and_the_others_when_their
         assert left(w) == {"always"}
 
 
+@pytest.mark.quick
 async def test_a_taint_that_is_taken_back_in_time_evicts_nobody_and_begins_anew() -> None:
     async with world(nodes=1) as w:
         await w.lead()

@@ -156,6 +156,7 @@ async def test_a_set_may_have_its_claims_deleted_with_it_or_with_the_pods_it_no_
         assert (await claims(f), await volumes(f), f.disks.there) == ({}, {}, {})
 
 
+@pytest.mark.quick
 async def test_a_claim_waits_for_its_first_pod_and_stays_while_a_pod_uses_it() -> None:
     async with fleet() as f:
         await put(f, CLAIM)
@@ -230,6 +231,7 @@ async def test_a_retained_volume_keeps_its_data_and_can_be_given_again() -> None
         assert len(f.disks.there) == 1
 
 
+@pytest.mark.quick
 async def test_data_that_another_volume_has_too_is_not_removed() -> None:
     async with fleet(nodes=1) as f:
         await put(f, storage_class("now"))

@@ -87,6 +87,7 @@ async def test_pods_of_no_budget_go(site: Replica) -> None:
         await site.client.evict("nobody", namespace="default")
 
 
+@pytest.mark.quick
 async def test_two_budgets_for_one_pod_are_an_error(site: Replica) -> None:
     for name in ("web", "also"):
         await site.client.apply(budget(name, minAvailable=1))
@@ -95,6 +96,7 @@ async def test_two_budgets_for_one_pod_are_an_error(site: Replica) -> None:
         await site.client.evict((await pods(site))[0], namespace="default")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("policy", "goes"), [("IfHealthyBudget", False), ("AlwaysAllow", True)])
 async def test_a_pod_that_is_not_ready_goes_as_the_policy_says(site: Replica, policy: str, goes: bool) -> None:
     await site.client.apply(budget(minAvailable=6, unhealthyPodEvictionPolicy=policy))
@@ -147,3 +149,10 @@ async def test_an_eviction_that_is_retried_takes_one_disruption(site: Replica) -
 async def test_one_that_makes_no_sense_is_refused(site: Replica, spec: Any, field: str) -> None:
     with pytest.raises(InvalidError, match=field):
         await site.client.apply(budget(**spec))
+
+
+@pytest.mark.quick
+async def test_the_policy_for_unhealthy_pods_frees_no_ready_pod(site: Replica) -> None:
+    await site.client.apply(budget(minAvailable=6, unhealthyPodEvictionPolicy="AlwaysAllow"))
+    with pytest.raises(ApiError, match="violate"):
+        await site.client.evict((await pods(site))[0], namespace="default")

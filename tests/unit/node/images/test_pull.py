@@ -746,6 +746,7 @@ async def test_no_layer_is_removed_while_an_image_is_unpacked(
     assert (await asking).root.joinpath("file").read_text() == "of the image\n"
 
 
+@pytest.mark.quick
 def test_the_removal_of_garbage_leaves_what_is_being_written(tmp_path: Path) -> None:
     images = PulledImages(tmp_path)
     images.load()
@@ -868,6 +869,7 @@ async def test_other_nodes_have_an_image_while_its_registry_is_down(
     await other.store.close()
 
 
+@pytest.mark.quick
 async def test_images_are_listed_pulled_and_removed_by_name(node: Node, registry: FakeRegistry) -> None:
     registry.push("web:1")
     registry.push("web:2")

@@ -127,6 +127,7 @@ async def test_a_large_archive_that_is_read_keeps_no_image_waiting_that_is_there
     await store.close()
 
 
+@pytest.mark.quick
 async def test_an_image_that_a_container_waits_for_is_not_removed(
     tmp_path: Path, folder: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,6 +269,7 @@ async def test_what_else_is_in_its_directory_is_left_alone(tmp_path: Path, folde
     assert "notes" in unpacked(tmp_path)
 
 
+@pytest.mark.quick
 async def test_unused_images_go_when_the_disk_is_full_or_their_archive_has_gone(
     tmp_path: Path, folder: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -349,3 +351,28 @@ async def test_a_layout_that_is_copied_with_its_index_first_is_had_when_it_is_wh
     os.utime(write_layout(folder / "a", blobs, entry) / "index.json", (1, 1))
     assert (await store.ensure("a")).root.is_dir()
     await store.close()
+
+
+@pytest.mark.quick
+async def test_an_image_that_a_container_has_just_asked_for_stays_although_a_collection_has_chosen_it(
+    tmp_path: Path, folder: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save(folder / "a.tar", "a:1")
+    store = await opened(tmp_path, clock)
+    image = await store.ensure("a:1")
+    monkeypatch.setattr(store_module.shutil, "disk_usage", a_disk(90))
+    await store._remove_unused([image.digest], {})
+    assert image.root.exists()
+
+
+@pytest.mark.quick
+async def test_a_user_cannot_remove_an_image_that_a_starting_pod_waits_for(
+    tmp_path: Path, folder: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save(folder / "a.tar", "a:1")
+    store = await opened(tmp_path, clock)
+    image = await store.ensure("a:1")
+    (folder / "a.tar").unlink()
+    monkeypatch.setattr(store, "_awaited", {image.digest})
+    with pytest.raises(ImageError, match="a pod that is starting"):
+        await store.remove("a:1", {})

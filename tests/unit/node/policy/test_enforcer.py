@@ -123,6 +123,7 @@ async def test_a_new_pod_is_isolated_before_the_api_has_its_address(rig: Rig) ->
     await rig.until(lambda: not rig.has("10.0.0.2"), step_s=10)
 
 
+@pytest.mark.quick
 async def test_a_pod_that_the_view_lacks_does_not_start(rig: Rig) -> None:
     await rig.client.apply(manifest("job"))
     await rig.pass_time(1, 1)

@@ -262,6 +262,7 @@ async def test_a_process_whose_pid_went_to_somebody_else_is_not_adopted(
     await later.close()
 
 
+@pytest.mark.quick
 async def test_exec_has_a_time_and_leaves_nothing(process_runtime: ProcessRuntime) -> None:
     info = await run(process_runtime, "sleep", "300")
     with pytest.raises(ExecTimeoutError, match=r"0\.2 s"):
@@ -332,6 +333,7 @@ async def test_logs_rotate_under_a_running_process(process_runtime: ProcessRunti
     await said(info)
 
 
+@pytest.mark.quick
 async def test_a_pods_room_is_removed_only_when_nothing_runs_in_it(
     process_runtime: ProcessRuntime, layout: Layout
 ) -> None:
@@ -358,6 +360,7 @@ async def test_an_unknown_stop_signal_is_replaced_by_sigterm(process_runtime: Pr
     assert process_runtime.status(info.id).signal == signal.SIGTERM
 
 
+@pytest.mark.quick
 async def test_removing_a_container_removes_only_its_own_files_and_only_after_it_has_ended(
     process_runtime: ProcessRuntime, layout: Layout
 ) -> None:

@@ -107,6 +107,7 @@ async def test_a_path_of_the_host_can_be_a_volume(node: Node, tmp_path: Path) ->
     assert await node.start() == tmp_path / "disk"
 
 
+@pytest.mark.quick
 async def test_only_the_volume_itself_is_removed_and_not_while_a_pod_has_it(node: Node, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
@@ -156,6 +157,7 @@ def test_a_group_gets_all_that_is_in_a_volume_and_nothing_that_links_lead_to(tmp
     assert stat.S_IMODE(outside.stat().st_mode) == 0o600
 
 
+@pytest.mark.quick
 def test_only_its_own_cluster_has_a_node_make_and_remove_volumes(node: Node) -> None:
     """A cluster that was restored from a snapshot of this one has the same nodes, and may delete its claims."""
     with pytest.raises(StatusError, match="no cluster that it knows yet"):

@@ -58,6 +58,7 @@ def test_a_name_that_is_not_there(cluster: LocalCluster) -> None:
         assert "there are: r1, node-1" in result.stderr
 
 
+@pytest.mark.quick
 def test_down_stops_all_and_destroys_when_told(cluster: LocalCluster) -> None:
     cluster.start("r1")
     cluster.start("node-1")

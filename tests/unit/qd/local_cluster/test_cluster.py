@@ -179,6 +179,7 @@ def test_nodes_come_and_go(cluster: LocalCluster) -> None:
     assert cluster.add_node().name == "node-2"
 
 
+@pytest.mark.quick
 def test_a_replicas_disk_is_not_destroyed_under_it(cluster: LocalCluster) -> None:
     data = cluster.replica_dir("r1")
     data.mkdir()

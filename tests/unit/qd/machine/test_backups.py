@@ -229,6 +229,7 @@ async def test_a_node_keeps_two_copies_also_if_the_replica_has_lost_its_own(
     assert sorted(node.rglob("*.qdsnap.age")) == kept
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("state")
 async def test_a_node_keeps_the_copies_of_another_cluster(old: Path, tmp_path: Path) -> None:
     """Regression: after a restore from an older snapshot, nodes deleted the newest snapshot of the lost cluster."""

@@ -78,6 +78,7 @@ def test_nothing_is_deleted_without_consent(folder: Path) -> None:
     assert sorted(folder.rglob("*")) == before
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("options", [["--yes"], ["--yes", "--force"], ["--dry-run"]])
 @pytest.mark.parametrize("name", ["data", "pvc-1.data-5"], ids=["usual", "in use after an undo"])
 def test_a_volume_is_deleted_only_if_an_option_says_so(folder: Path, options: list[str], name: str) -> None:
@@ -104,6 +105,7 @@ def test_processes_unit_and_data_are_removed(folder: Path, tmp_path: Path) -> No
     assert not any(Path(f"/proc/{pid}/cwd").exists() for pid in pids)
 
 
+@pytest.mark.quick
 def test_files_of_others_are_kept(folder: Path, tmp_path: Path) -> None:
     (tmp_path / NAME).write_text(unit_text(Path("/usr/bin/qd"), tmp_path / "another-machine"))
     (folder / "log").mkdir()
@@ -115,6 +117,7 @@ def test_files_of_others_are_kept(folder: Path, tmp_path: Path) -> None:
     assert {path for path in tmp_path.rglob("*") if path.is_file()} == {*theirs, tmp_path / NAME}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", ["link", "mount"])
 def test_backups_on_another_disk_are_kept(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -172,6 +175,7 @@ def test_a_replica_that_has_moved_leaves_and_its_successor_at_the_address_stays(
     assert [one.ID for one in members] == [2]
 
 
+@pytest.mark.quick
 def test_the_last_replica_asks_again_if_it_had_promised_others(folder: Path, members: list[Member]) -> None:
     members.append(member(1, MACHINE.address))
     assert "ALL OBJECTS" in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), stdin="y\nn\n").output
@@ -213,6 +217,7 @@ def test_each_volume_is_named_with_its_claim_and_last_backup(folder, option):
     assert "logs of an unknown claim; last backup: none is known" in said
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_a_copy_of_the_disk_does_not_remove_its_silent_original(folder, members, is_copy):
     members += [member(1, MACHINE.address), member(2, "127.0.0.2")]

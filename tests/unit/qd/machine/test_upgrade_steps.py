@@ -152,6 +152,7 @@ async def test_a_kubelet_is_no_machine_to_upgrade(tmp_path: Path, monkeypatch: p
     assert [part.name for part in parts] == ["m4"]
 
 
+@pytest.mark.quick
 def test_of_the_snapshots_saved_before_upgrades_the_two_newest_stay(tmp_path: Path) -> None:
     """Regression: every upgrade left a copy of the whole state in the machine's folder for good."""
     names = [f"before-upgrade-of-0.0.{patch}.qdsnap" for patch in (9, 10, 2)]

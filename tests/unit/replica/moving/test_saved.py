@@ -54,3 +54,10 @@ def test_a_damaged_file_is_named_without_its_password(tmp_path):
     with pytest.raises(ConfigError, match="is damaged") as refused:
         saved.load_store(tmp_path)
     assert "hunter2" not in str(refused.value)
+
+
+def test_a_restart_keeps_the_prepared_data_of_a_move_whose_outcome_is_unknown(tmp_path):
+    fill(saved.seed_folder(tmp_path, "a"), "new")
+    saved.save_store(tmp_path, SavedStore(move=PendingMove(id="a")))
+    saved.with_saved_store(ReplicaConfig("r1", tmp_path, ()))
+    assert saved.seed_folder(tmp_path, "a").exists()
