@@ -25,7 +25,7 @@ from tests.sim.options import Options, draw
 from tests.sim.violation import ViolationError
 from tests.sim.world import World
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 def term_and_vote_stay_in_memory(node: SimNode) -> None:
