@@ -42,6 +42,7 @@ _SMALL_LIMITS = {
     "node.kubelet.usage._WINDOW_MIN_S": 10,
     "controlplane.client.events._REMEMBERED_MAX": 20,
     "controlplane.diagnosis.timeline.KIND_ENTRIES_MAX": 3,
+    "controlplane.kube.encoding.answer_texts._REMEMBERED_BYTES_MAX": 1 << 15,
     "controlplane.recovery.recording.NOTES_MAX": 400,
 }
 
