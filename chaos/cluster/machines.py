@@ -350,6 +350,14 @@ class Machines:
         if name in self._running:
             self.kill_command(name)
 
+    def clean_up(self) -> None:
+        """Kill all processes of all machines, and remove the logs and mounts that their pods leave on this host."""
+        for name in self.hosts.names:
+            self.die(name)
+        self.stop_etcd()
+        self.remove_pod_logs()
+        unmount_below(self.folder)
+
     def remove_pod_logs(self, name: str = "*") -> None:
         """Remove the logs that the pods of dead machines have left in this host's ``/var/log``, and no other logs."""
         for pod in (*self.folder.glob(f"{name}/node/pods/*/"), *self.folder.glob(f"{name}/quarterdeck/node/pods/*/")):
@@ -438,8 +446,4 @@ def machines_on(folder: Path, names: Sequence[str], *, network: int) -> Iterator
                 made.stop_forwarding(name)
             yield made
         finally:
-            for name in names:
-                made.die(name)
-            made.stop_etcd()
-            made.remove_pod_logs()
-            unmount_below(folder)
+            made.clean_up()

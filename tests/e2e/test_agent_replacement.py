@@ -60,4 +60,4 @@ def test_an_upgrade_and_the_way_back_refuse_no_connection(tmp_path: Path) -> Non
                 wait_until(lambda: last_round() != before, PATIENCE_S)  # noqa: B023
                 assert list(json.loads(last_round())) == ["answered"], code
         finally:
-            machines.die("m1")
+            machines.clean_up()

@@ -44,7 +44,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
             made.found(*(f"--replica-arg={flag}" for flag in flags))
             yield made
         finally:
-            machines.die("m1")
+            machines.clean_up()
 
 
 def endpoint_of(cluster: Cluster) -> str:

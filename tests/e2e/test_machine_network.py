@@ -61,8 +61,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         try:
             yield Cluster(machines, hosts)
         finally:
-            for name in hosts.names:
-                machines.die(name)
+            machines.clean_up()
 
 
 def test_pods_services_dns_and_the_api_work_across_two_routers(cluster: Cluster) -> None:

@@ -32,8 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         try:
             yield Cluster(machines, hosts)
         finally:
-            for name in hosts.names:
-                machines.die(name)
+            machines.clean_up()
 
 
 def test_only_the_selected_containers_reach_an_isolated_one(cluster: Cluster) -> None:
