@@ -37,6 +37,7 @@ def main() -> int:
     began_s = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="qd-mutations-") as folder:
         copy = SourceCopy(Path(folder), ROOT, committed())
+        copy.prove_passing(chosen)
         missed = [one.name for one in chosen if not _is_caught(one, copy, everywhere=options.everywhere)]
     _say(f"{len(chosen) - len(missed)} of {len(chosen)} mutations caught in {time.monotonic() - began_s:.0f} s")
     if missed:

@@ -14,7 +14,8 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -124,6 +125,18 @@ class SourceCopy:
         errors = re.findall(r"^[\w.]+Error\b.*", output[: failed.start()], re.MULTILINE)
         return Catch(f"python -m tests.sim --seed {failed[1]}", errors[-1] if errors else "", int(failed[1]))
 
+    def prove_passing(self, mutations: Iterable[Mutation]) -> None:
+        """Run the test functions that these mutations name in one process, so that :meth:`passes` need not.
+
+        Call this while no mutation is applied. If the run fails, it proves nothing, and each test gets its own run.
+        """
+        tests = sorted({test for mutation in mutations for test in mutation.caught_by if "::" in test})
+        if not tests:
+            return
+        code, results = self._pytest(*tests)
+        if code == 0:
+            self._passes |= {test: outcome == outcomes.PASSED for test, outcome, _ in results}
+
     def passes(self, catch: Catch) -> bool:
         """Whether the test passes. Call this while no mutation is applied."""
         if catch.test not in self._passes:
@@ -138,12 +151,15 @@ class SourceCopy:
         self._outcomes.write_text("")
         # Hypothesis would replay the examples that failed with an earlier mutation.
         shutil.rmtree(self.folder / ".hypothesis" / "examples", ignore_errors=True)
-        code, _ = self._python(
-            *("-m", "pytest", "-x", "--tb=no", "-m", "not long", f"--timeout={_TEST_S}", "--hypothesis-seed=0"),
-            *("-p", outcomes.__name__, "-p", "no:randomly", "-p", "no:cacheprovider"),
-            *(f"--deselect={path}" for path in _IGNORED),
-            *arguments,
-        )
+        # In its usual folder, pytest also removes the files of earlier runs, and fails if one has left a mount.
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
+            code, _ = self._python(
+                *("-m", "pytest", "-x", "--tb=no", "-m", "not long", f"--timeout={_TEST_S}", "--hypothesis-seed=0"),
+                *("-p", outcomes.__name__, "-p", "no:randomly", "-p", "no:cacheprovider"),
+                f"--basetemp={scratch}/pytest",
+                *(f"--deselect={path}" for path in _IGNORED),
+                *arguments,
+            )
         return code, [json.loads(line) for line in self._outcomes.read_text().splitlines()]
 
     def _python(self, *arguments: str) -> tuple[int | None, str]:

@@ -80,6 +80,8 @@ def test_the_runner_counts_only_a_test_that_passes_without_the_mutation(tmp_path
     (tmp_path / "test_toy.py").write_text(_TOY_TESTS)
     (tmp_path / "test_broken.py").write_text("import toy\nassert toy.answer() == 42\ndef test_nothing(): pass\n")
 
+    for name in ("test_always_fails", "test_answer"):
+        copy.prove_passing([replace(_TOY, caught_by=(f"test_toy.py::{name}",))])
     verdict = judge(replace(_TOY, caught_by=("test_broken.py",)), copy, ["test_toy.py"])
     assert [catch.test for catch in verdict.catches] == ["test_toy.py::test_answer"]
     notes = "\n".join(verdict.notes)
