@@ -40,6 +40,7 @@ async def test_a_running_pod_waits_for_its_node(cluster: Cluster) -> None:
     assert not await cluster.exists("pods", "a")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("api_version", "kind", "stays"), [("apps/v1", "StatefulSet", True), ("apps/v1", "ReplicaSet", False)]
 )
@@ -100,6 +101,7 @@ async def test_a_patch_that_removes_the_last_finalizer_ends_the_object(cluster: 
     assert not await cluster.exists("configmaps", "c")
 
 
+@pytest.mark.quick
 async def test_a_running_pod_with_finalizers_waits_for_both(cluster: Cluster) -> None:
     asked = pod("a", node="n1")
     asked.metadata.finalizers.append("example.com/a")
@@ -112,6 +114,7 @@ async def test_a_running_pod_with_finalizers_waits_for_both(cluster: Cluster) ->
     assert not await cluster.exists("pods", "a")
 
 
+@pytest.mark.quick
 async def test_no_finalizer_can_be_added_to_an_object_that_is_being_deleted(cluster: Cluster) -> None:
     asked = config_map("c")
     asked.metadata.finalizers.append("example.com/a")
@@ -137,6 +140,7 @@ async def test_the_propagation_policy_becomes_a_finalizer_for_the_garbage_collec
     assert not await cluster.exists("configmaps", "c")
 
 
+@pytest.mark.quick
 async def test_invalid_options_are_refused_with_the_allowed_values(cluster: Cluster) -> None:
     await cluster.create(config_map("c"))
     with pytest.raises(ApiError, match=r'"Sideways": supported values: Background, Foreground, Orphan'):
@@ -145,6 +149,7 @@ async def test_invalid_options_are_refused_with_the_allowed_values(cluster: Clus
         await cluster.delete("configmaps", "c", resource_version="new")
 
 
+@pytest.mark.quick
 async def test_preconditions_guard_the_delete(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c"))
     version = made.metadata.resourceVersion
@@ -166,6 +171,7 @@ async def namespace(cluster: Cluster, name: str) -> Namespace:
     return made
 
 
+@pytest.mark.quick
 async def test_a_namespace_terminates_until_its_controller_has_emptied_it(cluster: Cluster) -> None:
     await namespace(cluster, "team")
     await cluster.create(config_map("c", namespace="team"))
@@ -184,6 +190,7 @@ async def test_a_namespace_terminates_until_its_controller_has_emptied_it(cluste
     assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
 
 
+@pytest.mark.quick
 async def test_the_system_namespaces_cannot_be_deleted(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="this namespace may not be deleted") as caught:
         await cluster.delete("namespaces", "default", "")
@@ -205,3 +212,48 @@ async def test_only_the_control_plane_may_delete_a_pod_with_a_disruption_reason(
     )
     with pytest.raises(ApiError, match="only the control plane"):
         await cluster.api.delete(deletion, Request(cluster.clock, Attributes("delete")))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("mark", [{"deletionTimestamp": "2020-01-01T00:00:00Z"}, {"deletionGracePeriodSeconds": 0}])
+async def test_a_patch_cannot_set_the_marks_of_a_deletion(cluster: Cluster, mark: dict[str, object]) -> None:
+    await cluster.create(config_map("c"))
+    with pytest.raises(InvalidError, match="field is immutable"):
+        await cluster.patch("configmaps", "c", {"metadata": mark})
+
+
+@pytest.mark.quick
+async def test_an_update_for_a_deleted_object_does_not_overwrite_its_successor(cluster: Cluster) -> None:
+    earlier = await cluster.create(config_map("c", k="earlier"))
+    await cluster.delete("configmaps", "c")
+    await cluster.create(config_map("c", k="successor"))
+    earlier.metadata.ClearField("resourceVersion")
+    with pytest.raises(ConflictError, match="UID in precondition"):
+        await cluster.update(earlier)
+
+
+@pytest.mark.quick
+async def test_a_propagation_policy_removes_no_finalizer_of_another_controller(cluster: Cluster) -> None:
+    asked = config_map("c")
+    asked.metadata.finalizers.append("example.com/a")
+    await cluster.create(asked)
+    held = await cluster.delete("configmaps", "c", propagation_policy="Background")
+    assert held.metadata.finalizers == ["example.com/a"]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("resource", "namespace"), [("pods", "default"), ("namespaces", "")])
+async def test_a_repeated_deletion_of_a_pod_or_a_namespace_keeps_its_dependents(
+    cluster: Cluster, resource: str, namespace: str
+) -> None:
+    await cluster.create(pod("a", node="n1") if namespace else Namespace(metadata={"name": "a"}))
+    await cluster.delete(resource, "a", namespace, propagation_policy="Orphan")
+    held = await cluster.delete(resource, "a", namespace, propagation_policy="Background")
+    assert held.metadata.finalizers == ["orphan"]
+
+
+@pytest.mark.quick
+async def test_a_negative_grace_period_does_not_remove_a_running_pod_at_once(cluster: Cluster) -> None:
+    await cluster.create(pod("a", node="n1"))
+    held = await cluster.delete("pods", "a", grace_period_seconds=-5)
+    assert held.metadata.deletionGracePeriodSeconds == 1

@@ -86,3 +86,12 @@ async def test_a_failure_shrinks_to_the_steps_that_it_needs(needed):
         return set(needed) <= {step.action for step in steps}
 
     assert "".join(map(str, await shrink([DrawnStep(name, {}) for name in "abc"], fails))) == needed
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("outcome", "is_speed"), [("ok", True), ("fail", False)])
+def test_a_hung_request_fails_speed_and_a_failed_one_fails_safety(outcome, is_speed):
+    spans = [(0, 1, "ok"), (5, 15, outcome)]
+    ops = [Op(1, "client", "http", "", "Ingress", a * SECOND, b * SECOND, end, part=FLEET) for a, b, end in spans]
+    (finding,) = fleet_findings(ops, [mark(0, "fault", id=1, fault="pull-plug")], 30 * SECOND, BUDGETS, [])
+    assert (len(finding.violations), finding.is_speed) == (1, is_speed)

@@ -58,6 +58,8 @@ class Trio:
             done(outcome)
         for read_done, result in ready.reads:
             read_done(result)
+        for transfer_done, error in ready.transfers:
+            transfer_done(error)
         self.leadership += [(n, term, leading) for term, leading in ready.leadership]
         return ready
 
@@ -640,3 +642,52 @@ def test_under_load_no_client_of_a_follower_waits_for_a_commit_notice() -> None:
     told = trio.read(reading)
     trio.settle()
     assert told == [trio.cores[leader].engine.commit_index]
+
+
+@pytest.mark.quick
+def test_a_read_without_a_leader_wakes_the_replica_and_fails_at_its_deadline() -> None:
+    trio = Trio()
+    trio.isolate(1)
+    told = trio.read(1, 0.01)
+    trio.step(1)
+    assert trio.cores[1].next_wake() <= trio.clock.monotonic() + 0.01
+    trio.clock.advance(0.01)
+    trio.step(1)
+    assert [type(result) for result in told] == [StatusError]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("on_leader", [True, False])
+def test_a_read_is_answered_although_its_first_messages_are_lost(on_leader: bool) -> None:
+    trio = Trio()
+    leader = trio.elect()
+    reader = leader if on_leader else leader % 3 + 1
+    trio.isolate(reader)
+    told = trio.read(reader)
+    trio.settle()
+    trio.cut.clear()
+    trio.pass_time(0.3)
+    assert [type(result) for result in told] == [int]
+
+
+@pytest.mark.quick
+def test_a_transfer_to_a_silent_successor_fails_at_its_deadline() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    trio.isolate(target := leader % 3 + 1)
+    told: list[StatusError | None] = []
+    trio.cores[leader].transfer(target, deadline=trio.clock.monotonic() + 0.1, done=told.append)
+    trio.pass_time(0.2)
+    assert [type(result) for result in told] == [StatusError]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_an_earlier_delay_of_a_replica_does_not_excuse_a_later_silence(is_leader: bool) -> None:
+    trio = Trio()
+    leader = trio.elect()
+    engine = trio.cores[n := leader if is_leader else leader % 3 + 1].engine
+    engine.excuse(60)
+    trio.isolate(n)
+    trio.pass_time(2)
+    assert engine.leader is None

@@ -173,3 +173,14 @@ def test_a_write_is_not_sent_again_before_its_own_resend_time() -> None:
     assert bench.forwarded(now=0.9) == [b"a"]
     assert bench.forwarded(now=1.1) == []
     assert bench.forwarded(now=2.0) == [b"a"]
+
+
+@pytest.mark.quick
+def test_a_repeated_write_waits_until_its_own_deadline() -> None:
+    bench = Bench()
+    bench.add(b"a", deadline=1.0)
+    bench.add(b"a", deadline=2.0)
+    bench.proposals.expire(1.0)
+    assert bench.settle()[b"a"] == []
+    bench.proposals.expire(2.0)
+    assert len(bench.settle()[b"a"]) == 2

@@ -139,3 +139,23 @@ def test_pods_that_are_not_safe_to_evict_stay() -> None:
     counts, reason = outcome(web, nodes(3))
     assert counts == [3, 0, 0]
     assert "safe-to-evict=false" in reason
+
+
+@pytest.mark.quick
+def test_nothing_moves_before_the_controllers_have_seen_a_change() -> None:
+    budget = PodDisruptionBudget(metadata={"name": "b", "generation": 1}, spec={"selector": {}})
+    assert "is needed by the PodDisruptionBudget b" in outcome(workload([2, 0], budgets=[budget]), nodes(2))[1]
+    web = workload([2, 0])
+    web.deployment.metadata.generation = web.deployment.status.observedGeneration + 1
+    assert outcome(web, nodes(2)) == ([2, 0], "a rollout is in progress")
+
+
+@pytest.mark.quick
+def test_a_pod_that_writes_to_its_machine_stays() -> None:
+    web = workload([2, 0], "volumes: [{name: d, hostPath: {path: /data}}]")
+    for pod in web.pods:
+        pod.spec.containers[0].volumeMounts.add(name="d", mountPath="/data")
+    counts, reason = outcome(web, nodes(2))
+    assert counts == [2, 0]
+    assert "keeps data in the volume d" in reason
+    assert not list(concentrated(nodes(2), web.pods))

@@ -24,6 +24,7 @@ from controlplane.recovery.installation import Installation, with_installation
 from controlplane.recovery.installation_objects import NAMESPACE_KEY, SETTINGS_KEY, InstallationObjects
 from controlplane.recovery.installation_report import describe_differences
 from controlplane.recovery.readability import samples_of, why_unreadable
+from controlplane.recovery.restore import RestoreChoices
 from controlplane.store.key_classes import BACKUP_KINDS, STORED_FACTS, KeyClass, fact_of, former_lineage_key
 from controlplane.store.keyspace import EVERY_KEY
 from controlplane.store.snapshot import load, restored_state
@@ -100,12 +101,14 @@ def test_backups_stay_as_they_are_and_the_report_quotes_no_secret():
     assert describe_differences(present, present, carry_over(present, present), None) == []
 
 
+@pytest.mark.quick
 def test_with_settings_takes_the_schedule_but_no_shorter_retention_and_no_replaced_secret():
     rig = Rig()
     saved, present = with_backups(rig, A), with_backups(rig, B)
     assert backups_in(carry_over(present, saved, with_settings=True)) == replace(B, every_s=30, keep_daily=9)
 
 
+@pytest.mark.quick
 def test_with_settings_returns_to_the_location_if_the_secret_is_the_same():
     rig = Rig()
     saved, present = with_backups(rig, A), with_backups(rig, replace(B, key=A.key))
@@ -122,6 +125,7 @@ def test_a_return_to_an_earlier_location_deletes_none_of_its_backups():
     assert [one.snapshot for one in expired(backups, plan, {"v"}, (), 400_000)] == ["s200"]
 
 
+@pytest.mark.quick
 def test_with_settings_does_not_bring_back_a_deleted_backup_secret():
     saved = with_backups(Rig(), A)
     kind = BACKUP_KINDS.keys[0]
@@ -206,3 +210,35 @@ def test_the_snapshot_of_another_cluster_keeps_the_present_agents_and_an_own_one
     theirs.put(NAMESPACE_KEY, namespace)
     assert key in carry_over(present, replace(present, keys=theirs.keys)).keys
     assert key not in carry_over(present, present).keys
+
+
+@pytest.mark.quick
+def test_with_settings_shortens_no_rule_of_the_retention():
+    rig = Rig()
+    saved = with_backups(rig, replace(B, keep_last=1, keep_hourly=1, keep_daily=1))
+    present = with_backups(rig, replace(B, keep_last=5, keep_hourly=6, keep_daily=7))
+    taken = backups_in(carry_over(present, saved, with_settings=True))
+    assert (taken.keep_last, taken.keep_hourly, taken.keep_daily) == (5, 6, 7)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("encrypted", ["saved", "present"])
+def test_with_settings_is_refused_if_either_side_is_unreadable(tmp_path, encrypted):
+    rig = Rig()
+    keys = encryption(tmp_path, rule("secrets", provider("aesgcm", one=KEY)))
+    sides = {"saved": with_backups(rig, A), "present": with_backups(rig, B)}
+    secret = sides[encrypted].keys[SETTINGS_KEY]
+    secret.value = keys.seal(SETTINGS_KEY, secret.value)
+    with pytest.raises(ConfigError, match="cannot read the backup settings"):
+        carry_over(**sides, with_settings=True)
+
+
+@pytest.mark.quick
+async def test_an_unreadable_snapshot_is_restored_only_on_request(tmp_path):
+    keys = encryption(tmp_path, rule("secrets", provider("aesgcm", one=KEY)))
+    key = b"/registry/secrets/default/s"
+    await new_kv(store := Store()).put(PutRequest(key=key, value=keys.seal(key, b"k8s\0")))
+    keyspace = load(store.snapshot()).keyspace
+    RestoreChoices(allow_unreadable=True).check_readable(keyspace)
+    with pytest.raises(ConfigError, match="nothing was changed"):
+        RestoreChoices().check_readable(keyspace)

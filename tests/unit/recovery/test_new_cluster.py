@@ -132,6 +132,7 @@ def test_a_member_knows_its_new_fellows_and_when_it_was_made(file: Path, tmp_pat
     assert header.cluster_id == identity("new").cluster_id
 
 
+@pytest.mark.quick
 def test_the_lost_clusters_own_token_is_refused(file: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="Choose a new token"):
         restore_member(file, tmp_path / "r1", name="r1", members=MEMBERS, cluster_token="old")

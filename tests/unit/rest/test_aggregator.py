@@ -149,6 +149,7 @@ async def test_a_websocket_passes_through(front: Front) -> None:
         assert await socket.receive_str() == "AHOY"
 
 
+@pytest.mark.quick
 async def test_a_server_that_hangs_harms_nothing_else(front: Front, monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(_request: web.BaseRequest) -> web.StreamResponse:
         return await asyncio.Future()

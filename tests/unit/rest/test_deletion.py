@@ -25,6 +25,7 @@ async def evict(site: Site, **options: Any) -> tuple[int, Any]:
     return await site.ask("POST", f"{PODS}/p/eviction", body)
 
 
+@pytest.mark.quick
 async def test_an_eviction_without_effect_leaves_the_pod(site: Site) -> None:
     """Regression: ``kubectl drain --dry-run=server`` evicted every pod of the node."""
     made = await site.cluster.create(pod("p", node="n"))
@@ -38,6 +39,7 @@ async def test_an_eviction_without_effect_leaves_the_pod(site: Site) -> None:
     assert (await site.cluster.get("pods", "p")).metadata.deletionGracePeriodSeconds == 3
 
 
+@pytest.mark.quick
 async def test_an_eviction_in_protobuf_counts_whole(site: Site) -> None:
     made = await site.cluster.create(pod("p", node="n"))
     asked = Eviction(deleteOptions=DeleteOptions(dryRun=["All"]))
@@ -47,6 +49,7 @@ async def test_an_eviction_in_protobuf_counts_whole(site: Site) -> None:
     assert (await site.cluster.get("pods", "p")) == made
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
@@ -64,6 +67,7 @@ async def test_an_eviction_that_cannot_be_read_is_refused(site: Site, body: Any,
     assert not (await site.cluster.get("pods", "p")).metadata.HasField("deletionTimestamp")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("query", "body", "finalizers"),
     [
@@ -84,6 +88,7 @@ async def test_a_job_leaves_its_pods_unless_the_client_says_otherwise(
     assert (status == 200, left["metadata"].get("finalizers")) == (finalizers is not None, finalizers)
 
 
+@pytest.mark.quick
 async def test_a_second_deletion_keeps_the_policy_of_the_first(site: Site) -> None:
     await site.ask("POST", JOBS, JOB)
     await site.ask("DELETE", f"{JOBS}/once", {"propagationPolicy": "Foreground"})
@@ -99,6 +104,7 @@ async def test_dependents_are_orphaned_when_the_client_says_it_the_old_way(site:
         assert left["metadata"]["finalizers"] == ["orphan"]
 
 
+@pytest.mark.quick
 async def test_a_collection_of_jobs_leaves_their_pods_too(site: Site) -> None:
     await site.ask("POST", JOBS, JOB)
     await site.ask("DELETE", JOBS)
@@ -106,6 +112,7 @@ async def test_a_collection_of_jobs_leaves_their_pods_too(site: Site) -> None:
     assert [one["metadata"]["finalizers"] for one in left["items"]] == [["orphan"]]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "field"),
     [
@@ -159,3 +166,32 @@ async def test_an_eviction_may_not_ask_to_ignore_read_errors_of_the_store(site: 
     status, refused = await evict(site, ignoreStoreReadErrorWithClusterBreakingPotential=True)
     assert (status, refused["reason"]) == (422, "Invalid")
     assert await site.cluster.get("pods", "p") == made
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("query", "body", "status"),
+    [
+        ("?uid=another", None, 409),
+        ("", {"preconditions": {"uid": ""}}, 409),
+        ("", {"preconditions": {"resourceVersion": "0"}}, 409),
+        ("", {"preconditions": {"resourceVersion": "1"}, "dryRun": ["All"]}, 409),
+        ("?dryRun=All", {"propagationPolicy": "Background"}, 200),
+        ("", {"kind": "ConfigMap"}, 400),
+        ("", {"preconditions": ["uid"]}, 400),
+    ],
+)
+async def test_no_form_of_a_precondition_or_a_dry_run_is_ignored(
+    site: Site, query: str, body: Any, status: int
+) -> None:
+    await site.ask("POST", MAPS, config_map("x"))
+    assert (await site.ask("DELETE", f"{MAPS}/x{query}", body))[0] == status
+    assert (await site.ask("GET", f"{MAPS}/x"))[0] == 200
+
+
+@pytest.mark.quick
+async def test_an_eviction_that_names_another_namespace_leaves_the_pod(site: Site) -> None:
+    made = await site.cluster.create(pod("p", node="n"))
+    body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p", "namespace": "other"}}
+    assert (await site.ask("POST", f"{PODS}/p/eviction", body))[0] == 400
+    assert (await site.cluster.get("pods", "p")) == made

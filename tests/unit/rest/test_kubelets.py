@@ -17,6 +17,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.rest.kubelets import Kubelets
 from controlplane.rest.spdy import FrameReader, FrameWriter, StreamData, SynStream
 from controlplane.rest.upgrade import RawResponse
+from tests.fakes.hanging import in_virtual_time, never
 
 NODE = Node(metadata={"name": "k"})
 FAILED = {
@@ -150,3 +151,20 @@ async def test_unusable_statistics_are_an_error_of_that_node(kubelet: FakeKubele
     kubelet.response = web.Response(body=body)
     with pytest.raises(ApiError, match="node k"):
         await kubelet.usage()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("timeout_s", "limit_s"), [(5, 5), (600, 30)])
+def test_a_kubelet_that_never_answers_is_unavailable(
+    timeout_s: int, limit_s: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ask() -> None:
+        calls = FakeKubelet().calls
+        try:
+            await calls.ask(NODE, "Usage", pb.UsageRequest(), timeout_s=timeout_s)
+        finally:
+            await calls.close()
+
+    monkeypatch.setattr("aiohttp.ClientSession.request", never)
+    with pytest.raises(ApiError, match=f"does not answer within {limit_s} s"):
+        in_virtual_time(ask())

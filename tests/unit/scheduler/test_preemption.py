@@ -75,6 +75,7 @@ def victims(pods: tuple[Pod, ...], new: Pod, *budgets: PodDisruptionBudget, node
 URGENT = pod("urgent", cpu="2", priority=10)
 
 
+@pytest.mark.quick
 def test_no_more_pods_go_than_must_and_the_least_important_first() -> None:
     pods = tuple(running(f"p{i}", "n0", priority=i) for i in range(4))
     assert victims(pods, URGENT, nodes=1) == ("n0", {"p0", "p1"})
@@ -85,6 +86,7 @@ def test_of_equals_those_go_that_came_last() -> None:
     assert victims(pods, URGENT, nodes=1) == ("n0", {"p2", "p3"})
 
 
+@pytest.mark.quick
 def test_pods_of_the_same_priority_or_a_higher_one_stay() -> None:
     pods = (running("same", "n0", "3", priority=10), running("lower", "n0", "1", priority=9))
     assert victims(pods, URGENT, nodes=1) == ("", set())
@@ -110,6 +112,7 @@ def test_the_node_is_taken_where_the_least_is_lost(
         assert victims(pods, URGENT)[0] == second
 
 
+@pytest.mark.quick
 def test_a_budget_is_broken_only_if_there_is_no_other_way() -> None:
     web = {"app": "web"}
     pods = (running("web", "n0", "2", labels=web), running("job", "n0", "2", priority=5), running("db", "n1", "4", 9))
@@ -130,6 +133,7 @@ def test_who_keeps_the_pod_off_by_anti_affinity_goes_and_others_stay() -> None:
     assert victims(pods, new, nodes=1) == ("n0", {"x", "z"})
 
 
+@pytest.mark.quick
 def test_nobody_goes_where_enough_pods_are_going_or_where_it_could_not_run_anyway() -> None:
     going = running("going", "n0", "4")
     going.metadata.deletionTimestamp.seconds = 1
@@ -252,6 +256,7 @@ async def test_a_leader_that_lost_its_term_in_the_middle_evicts_in_the_next() ->
         assert len(going(w)) == 1
 
 
+@pytest.mark.quick
 async def test_static_pods_stay() -> None:
     async with world([], nodes=1) as w:
         await w.lead()
@@ -329,6 +334,7 @@ async def test_pods_for_which_nothing_can_be_done_cost_one_search_in_a_while(mon
         assert len(searches) <= 4
 
 
+@pytest.mark.quick
 async def test_other_tasks_run_between_pods_that_need_no_preemption_any_more() -> None:
     """Regression: when a node was added, the leader examined all waiting pods without yielding, and all nodes for each
     of them."""
@@ -424,6 +430,7 @@ async def test_a_pod_looks_elsewhere_when_the_node_where_others_make_way_is_lost
         assert going(w) == {"low-0", "low-1"}
 
 
+@pytest.mark.quick
 async def test_nobody_goes_for_a_pod_that_fits_a_node_without_contact_for_a_moment() -> None:
     """Regression: when a replica died, the nodes that it had served accepted no pods for a second, and pods were
     evicted because of that."""
@@ -529,3 +536,20 @@ async def test_a_new_term_reserves_the_node_that_the_last_manager_has_nominated(
         await w.lead()
         await w.settle()
         assert bound(w) == {"urgent": "node-1"}
+
+
+@pytest.mark.quick
+def test_a_node_where_no_budget_is_broken_is_preferred() -> None:
+    pods = (running("web", "n0", "4", labels={"app": "web"}), running("db", "n1", "4", priority=9))
+    assert victims(pods, URGENT, budget("web", 0)) == ("n1", {"db"})
+
+
+@pytest.mark.quick
+async def test_a_pod_of_the_same_priority_is_no_victim_although_its_eviction_would_suffice() -> None:
+    async with world([], nodes=1) as w:
+        await w.lead()
+        w.api.put(pod("equal", cpu="1", node_name="node-0", priority=10, labels={"app": "equal"}))
+        await fill(w, 1, "1")
+        w.api.put(apart(pod("urgent", cpu="1", priority=10), "equal"))
+        await w.settle()
+        assert not going(w)

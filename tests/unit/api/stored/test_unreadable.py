@@ -88,6 +88,7 @@ async def test_a_watch_treats_an_unreadable_value_as_absent(cluster: Cluster, va
         ]
 
 
+@pytest.mark.quick
 async def test_get_reports_an_unreadable_value_and_delete_removes_it(cluster: Cluster) -> None:
     revision = await cluster.put_raw(ODD, b"hello")
     with pytest.raises(

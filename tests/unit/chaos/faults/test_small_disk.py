@@ -13,11 +13,10 @@ from chaos.faults.small_disk import SmallDisk
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
 
-pytestmark = [
-    pytest.mark.slow,
-    # On machines without loop mounts, failpoints simulate the disk faults. CI must run these tests.
-    pytest.mark.skipif(small_disk.missing() is not None and "CI" not in os.environ, reason=str(small_disk.missing())),
-]
+# On machines without loop mounts, failpoints simulate the disk faults. CI must run these tests.
+needs_loop_mounts = pytest.mark.skipif(
+    small_disk.missing() is not None and "CI" not in os.environ, reason=str(small_disk.missing())
+)
 
 
 def killed_while_copying(directory: Path) -> Path:
@@ -39,6 +38,8 @@ def data(tmp_path: Path) -> Path:
     return directory
 
 
+@pytest.mark.slow
+@needs_loop_mounts
 def test_killed_while_copying_nothing_stays_mounted(data: Path) -> None:
     """Regression: neither `qd chaos heal` nor the removal of the cluster unmounted the disk."""
     place = killed_while_copying(data)
@@ -51,6 +52,8 @@ def test_killed_while_copying_nothing_stays_mounted(data: Path) -> None:
         subprocess.run(["umount", str(place)], check=False, capture_output=True)
 
 
+@pytest.mark.slow
+@needs_loop_mounts
 def test_a_cluster_is_destroyed_with_whatever_is_mounted_in_it(tmp_path: Path) -> None:
     cluster = LocalCluster.create(tmp_path / "here", plan(replicas=1, nodes=0, port_base=21_750))
     cluster.replica_dir("r1").mkdir()
@@ -60,3 +63,24 @@ def test_a_cluster_is_destroyed_with_whatever_is_mounted_in_it(tmp_path: Path) -
         assert not cluster.root.exists()
     finally:
         subprocess.run(["umount", str(place)], check=False, capture_output=True)
+
+
+@pytest.mark.quick
+def test_data_that_were_copied_back_survive_a_crash_before_their_renaming(data: Path) -> None:
+    data.rename(data.with_name("r1.back"))
+    SmallDisk(data).settle()
+    assert (data / "log").read_text() == "acknowledged"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_mounted", [True, False])
+def test_the_image_stays_while_it_has_the_only_copy_of_the_data(
+    data: Path, is_mounted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (image := data.with_name("r1.disk")).touch()
+    if not is_mounted:
+        (data / "log").unlink()
+    monkeypatch.setattr(os.path, "ismount", lambda path: is_mounted and path == data)
+    monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 0, "", ""))
+    SmallDisk(data).settle()
+    assert image.exists()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.history import Op, Stalled
 from chaos.judge.availability import Timeline, Window, longest_gap, per_second, served
+from chaos.judge.stalls import spoiled_by_stall
 from tests.unit.chaos.stories import SECOND, Story
 
 WINDOW = Window(10 * SECOND, 20 * SECOND)
@@ -55,6 +57,7 @@ def test_an_operation_counts_where_it_was_outstanding() -> None:
     assert served([slow], Window(23 * SECOND, 24 * SECOND)).operations_unknown == 0
 
 
+@pytest.mark.quick
 def test_an_acknowledgement_counts_when_it_comes() -> None:
     slow = Op(1, "w1", "put", "e", "k", 19 * SECOND, 22 * SECOND, "ok", "v", revision=5)
     assert served([slow], WINDOW).writes_acknowledged == 0
@@ -135,3 +138,17 @@ def test_an_operation_waits_in_every_second_between_its_call_and_its_answer(span
     for second in per_second(ops, WINDOW):
         at = 10 + second.at_s
         assert second.operations_waiting == sum(begin < at < begin + took for begin, took in spans)
+
+
+@pytest.mark.quick
+def test_a_request_that_timed_out_is_not_an_answer() -> None:
+    ops = [Op(1, "p", kind, "e", "k", 11 * SECOND, 15 * SECOND, "info") for kind in ("put", "http")]
+    found = served(ops, WINDOW)
+    assert (found.writes_acknowledged, found.longest_write_gap_s, found.http_requests_failed) == (0, 10, 1)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("took_s", "stalled_s", "is_excused"), [(1, 0.5, True), (0.1, 0.1, False), (9, 0.5, False)])
+def test_only_a_long_stall_excuses_a_failed_request(took_s: float, stalled_s: float, is_excused: bool) -> None:
+    op = Op(1, "p", "put", "e", "k", 0, int(took_s * SECOND), "info")
+    assert spoiled_by_stall(op, [Stalled(0, int(stalled_s * SECOND))]) == is_excused

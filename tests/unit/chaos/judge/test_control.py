@@ -74,6 +74,7 @@ def test_errors_fail_a_trial_unless_the_control_had_similar_ones(
     assert verdict_of(error_at) is verdict
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("node", "error", "verdict"),
     [("m2", TIMEOUT, Verdict.INCONCLUSIVE), ("m1", TIMEOUT, Verdict.FAIL), ("m2", CLOSED, Verdict.FAIL)],

@@ -190,3 +190,18 @@ def test_an_address_that_returns_only_with_its_machine_proves_nothing() -> None:
     """With a large slack, the machine was back before the limit, so an address that never moved passed."""
     ops = requests(PUBLISHED, failing=[(10.1, 21)])
     assert verdicts(judged(ops, plug(10, 18), address_gap_s=15)) == [INCONCLUSIVE]
+
+
+@pytest.mark.quick
+def test_a_connection_that_its_client_gave_up_was_not_reset() -> None:
+    assert verdicts(judged([kept(SENDING, 15), kept(WAITING, 15, error=STILL_OPEN)], reset_s=10)) == [
+        PASS,
+        INCONCLUSIVE,
+    ]
+
+
+@pytest.mark.quick
+def test_a_reset_or_a_move_that_never_happens_fails_safety_and_not_only_speed() -> None:
+    resets = judged([kept(SENDING, 21), kept(WAITING, 30, error=STILL_OPEN)], reset_s=10)
+    moves = [judged(requests(PUBLISHED, failing=[(10, end_s)]), address_gap_s=1)[0] for end_s in (15, 23)]
+    assert [(one.verdict, one.is_speed) for one in (*resets, *moves)] == [(FAIL, True), (FAIL, False)] * 2

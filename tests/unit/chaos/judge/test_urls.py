@@ -101,3 +101,9 @@ def test_slack_lengthens_the_time_for_failures() -> None:
 def test_a_failure_during_a_stall_of_the_load_is_inconclusive() -> None:
     ops = requests(lambda n: n == 30, failure_s=2)
     assert judged(ops, [Stalled(ns(3), ns(5))], urls_failed=0).verdict is Verdict.INCONCLUSIVE
+
+
+@pytest.mark.quick
+def test_an_outage_that_never_ends_is_downtime() -> None:
+    (result,) = url_results(requests(lambda number: number >= 50), Window(0, ns(10))).values()
+    assert result.downtime_s == pytest.approx(5, abs=0.2)

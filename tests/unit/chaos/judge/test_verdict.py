@@ -559,3 +559,22 @@ def test_any_load_needs_answers_before_and_after_a_fault(part: str, before: int,
     made = played(before=before, after=after)
     made.marks[0] = replace(made.marks[0], detail={"workload": [part]})
     assert judge_history(made.history()).trials[0].verdict is verdict
+
+
+@pytest.mark.quick
+def test_a_long_read_gap_fails_the_trial() -> None:
+    assert failed(tried(budgets={"read_gap_s": 0}).history()) == ["reads answered again within 0 s"]
+
+
+@pytest.mark.quick
+def test_writes_that_never_return_fail_safety() -> None:
+    made = tried(budgets={"write_gap_s": 1})
+    history = made.history()
+    history.marks.append(replace(history.marks[-2], at_ns=history.marks[-1].at_ns + 60 * SECOND))
+    finding = judged(history)[1]["writes acknowledged again within 1 s"]
+    assert (finding.verdict, finding.is_speed) == (Verdict.FAIL, False)
+
+
+@pytest.mark.quick
+def test_a_scaling_whose_end_was_not_seen_in_time_fails() -> None:
+    assert failed(played("scaling", scaled_s=None).history()) == ["all pods Ready, new nodes used"]

@@ -7,6 +7,7 @@ import pytest
 from controlplane.base.errors import Code
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ConflictError, FencedError
+from controlplane.controllers.nodes.kubelet_lifecycle_decide import wanted_status
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_mobility import lost_mark
@@ -100,6 +101,7 @@ async def test_a_conflict_does_not_use_up_the_rate_of_evictions(monkeypatch: pyt
         assert "not-ready:NoExecute" in (await c.state("k1"))[2]
 
 
+@pytest.mark.quick
 async def test_no_pod_is_evicted_when_all_kubelets_are_silent() -> None:
     async with leader("k1", "k2") as c:
         await c.live(5)
@@ -111,6 +113,7 @@ async def test_no_pod_is_evicted_when_all_kubelets_are_silent() -> None:
             assert await c.state(name) == ("Unknown", "NodeStatusUnknown", ["unreachable:NoSchedule"])
 
 
+@pytest.mark.quick
 async def test_time_in_which_the_leader_was_stalled_is_not_counted_against_a_kubelet() -> None:
     async with leader("k1", "k2") as c:
         await c.live(10)
@@ -245,3 +248,11 @@ async def test_an_agent_that_kubernetes_has_given_up_becomes_ready_again(lifecyc
         await c.post("a1", "Unknown")
         await c.live(5)
         assert await c.state("a1") == ("True", "SessionOpen", taints)
+
+
+@pytest.mark.quick
+def test_a_node_that_never_posts_its_status_is_unknown_after_a_minute() -> None:
+    assert wanted_status(Node(), silent_s=59, wall_ms=0) is None
+    status = wanted_status(Node(), silent_s=61, wall_ms=0)
+    assert status is not None
+    assert {condition.status for condition in status.conditions} == {"Unknown"}

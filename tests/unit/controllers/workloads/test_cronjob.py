@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
+from controlplane.controllers.workloads.cronjob_decide import surplus
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 from tests.unit.controllers.workload_rig import Fleet, fleet
@@ -160,3 +161,15 @@ async def test_what_a_cron_job_cannot_mean_is_refused(changes: dict[str, Any], s
         with pytest.raises(InvalidError) as refused:
             await f.apply(CRON, **changes)
         assert said in str(refused.value)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("limit", "deleted"), [(1, ["a"]), (2, []), (3, [])])
+def test_only_finished_jobs_that_stay_count_for_the_history_limit(limit: int, deleted: list[str]) -> None:
+    jobs = [
+        Job(metadata={"name": name}, status={"conditions": [{"type": "Complete", "status": "True"}]}) for name in "abc"
+    ]
+    jobs[2].metadata.deletionTimestamp.seconds = 1
+    jobs.append(Job(metadata={"name": "running"}))
+    cron_job = CronJob(spec={"successfulJobsHistoryLimit": limit})
+    assert [job.metadata.name for job in surplus(cron_job, jobs)] == deleted

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controlplane.base.clock import ManualClock
 from controlplane.base.event_loop.cooperative import run_cooperatively
 from controlplane.controllers.workloads.daemonset_decide import DaemonStep, decide, new_pod
@@ -21,10 +23,11 @@ def pod(suffix: str, node: str, *, age_s: int = 100, revision: str = "new", phas
     return made
 
 
-async def deleted(*pods: Pod) -> list[str]:
+async def deleted(*pods: Pod, strategy: object = None, taints: object = None) -> list[str]:
     """The pods that the next step deletes in a cluster with the nodes a and b."""
-    nodes = [Node(metadata={"name": name}) for name in "ab"]
-    parts = decide(SET, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
+    nodes = [Node(metadata={"name": name}, spec={"taints": taints}) for name in "ab"]
+    owner = DaemonSet(metadata=SET.metadata, spec={"updateStrategy": strategy})
+    parts = decide(owner, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
     return [one.metadata.name for one in (await run_cooperatively(parts, ManualClock())).delete]
 
 
@@ -66,3 +69,33 @@ async def test_a_rollout_keeps_the_old_pod_of_a_node_that_would_refuse_the_new_o
     step = await step_with_bandwidth_limit(pod("1", "a", revision="old"), pod("2", "k"))
     assert (step.delete, step.create) == ([], [])
     assert (step.status.updatedNumberScheduled, step.status.desiredNumberScheduled) == (1, 2)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("strategy", "pods", "expected"),
+    [
+        ({"type": "OnDelete"}, [pod("1", "a", revision="old", phase="Pending")], []),
+        (
+            {"rollingUpdate": {"maxUnavailable": {"intVal": 1}}},
+            [pod("1", "a", revision="old"), pod("2", "b", phase="Pending")],
+            [],
+        ),
+        (
+            {"rollingUpdate": {"maxSurge": {"intVal": 1}}},
+            [pod("1", "a", revision="old"), pod("2", "a", phase="Pending")],
+            [],
+        ),
+        ({"rollingUpdate": {"maxSurge": {"intVal": 1}}}, [pod("1", "a", revision="old"), pod("2", "a")], ["log-1"]),
+    ],
+)
+async def test_an_old_pod_stays_until_the_strategy_allows_its_deletion(
+    strategy: dict[str, object], pods: list[Pod], expected: list[str]
+) -> None:
+    assert await deleted(*pods, strategy=strategy) == expected
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("effect", "expected"), [("NoSchedule", []), ("NoExecute", ["log-1"])])
+async def test_only_a_taint_that_evicts_deletes_a_running_pod(effect: str, expected: list[str]) -> None:
+    assert await deleted(pod("1", "a"), taints=[{"key": "mine", "effect": effect}]) == expected

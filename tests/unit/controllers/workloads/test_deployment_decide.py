@@ -178,7 +178,9 @@ def test_the_change_cause_is_inherited_and_the_applied_manifest_is_not() -> None
     assert "kubectl.kubernetes.io/last-applied-configuration" not in annotations
 
 
-@pytest.mark.parametrize(("limit", "forgotten"), [(0, ["v1", "v2", "v3"]), (1, ["v1", "v2"]), (3, []), (10, [])])
+@pytest.mark.parametrize(
+    ("limit", "forgotten"), [(0, ["v1", "v2", "v3"]), (1, ["v1", "v2"]), (3, []), (4, []), (10, [])]
+)
 def test_history_beyond_the_limit_is_deleted_oldest_first(limit: int, forgotten: list[str]) -> None:
     owner = deployment(4, image="v4")
     owner.spec.revisionHistoryLimit = limit
@@ -272,3 +274,33 @@ def test_counts_and_the_times_of_an_unchanged_condition_stay() -> None:
     assert again == owner.status
     counts = (again.replicas, again.updatedReplicas, again.availableReplicas, again.unavailableReplicas)
     assert counts == (5, 3, 4, 1)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "busy",
+    [ReplicaSet(spec={"replicas": 1}), ReplicaSet(status={"replicas": 1}), ReplicaSet(metadata={"generation": 9})],
+    ids=["wants a pod", "has a pod", "not observed"],
+)
+def test_an_old_set_that_may_have_pods_is_not_deleted(busy: ReplicaSet) -> None:
+    owner = deployment(4, image="v2")
+    owner.spec.revisionHistoryLimit = 0
+    owner.spec.paused = True
+    sets = [set_of(owner, "v1", wanted=0), set_of(owner, "v2", wanted=4, available=3, revision=2)]
+    (update,) = decide(owner, sets).intents
+    assert isinstance(update, UpdateReplicaSet)
+    sets[1].metadata.annotations.update(update.annotations)
+    assert decide(owner, sets).intents == (DeleteReplicaSet(sets[0]),)
+    sets[0].MergeFrom(busy)
+    assert DeleteReplicaSet(sets[0]) not in decide(owner, sets).intents
+
+
+@pytest.mark.quick
+def test_history_is_kept_while_old_pods_terminate_or_the_deployment_is_being_deleted() -> None:
+    owner = deployment(4, image="v2")
+    owner.spec.revisionHistoryLimit = 0
+    sets = [set_of(owner, "v1", wanted=0), set_of(owner, "v2", wanted=4, revision=2)]
+    assert DeleteReplicaSet(sets[0]) in decide(owner, sets).intents
+    assert DeleteReplicaSet(sets[0]) not in decide(owner, sets, old_pods_exist=True).intents
+    owner.metadata.deletionTimestamp.seconds = 1
+    assert decide(owner, sets).intents == ()

@@ -9,6 +9,7 @@ import pytest
 from controlplane.client.interface import InvalidError
 from controlplane.controllers.workloads.job import JobController
 from controlplane.controllers.workloads.job_count_decide import FINALIZER
+from controlplane.controllers.workloads.job_decide import expires_in_s
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -299,3 +300,11 @@ async def test_a_job_whose_new_status_is_seen_late_runs_no_pod_again(monkeypatch
         await f.live(1)
         assert len(await f.pods()) == 1
         assert "Complete" in true(await f.status(Job, "sum"))
+
+
+@pytest.mark.quick
+def test_a_finished_job_expires_only_after_its_ttl() -> None:
+    job = Job(status={"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": {"seconds": 100}}]})
+    assert expires_in_s(job, 110) is None
+    job.spec.ttlSecondsAfterFinished = 30
+    assert expires_in_s(job, 110) == 20

@@ -26,6 +26,7 @@ class Bench:
         self.cache = SimpleNamespace(resource_version=7)
         self.is_available = True
         self.sent = 0
+        self.options: dict[str, Any] = {}
         env = SimpleNamespace(
             clock=self.clock,
             client=SimpleNamespace(create=self._write, delete=self._write),
@@ -35,8 +36,9 @@ class Bench:
         )
         self.control = PodControl(env)
 
-    async def _write(self, *_args: Any, **_options: Any) -> Pod:
+    async def _write(self, *_args: Any, **options: Any) -> Pod:
         self.sent += 1
+        self.options = options
         self.clock.advance(1)
         if not self.is_available:
             raise UnavailableError(Code.UNAVAILABLE, "no leader")
@@ -74,3 +76,10 @@ async def test_deletions_stop_when_the_cluster_is_unavailable_and_are_not_expect
         await bench.control.delete("web", None, PODS)
     assert bench.sent == IN_FLIGHT_MAX
     assert bench.control.expectations.wait_s("web") is None
+
+
+@pytest.mark.quick
+async def test_a_deletion_names_the_uid_so_that_a_successor_of_the_pod_stays() -> None:
+    bench = Bench()
+    await bench.control.delete("web", None, [Pod(metadata={"name": "a", "uid": "uid-a"})])
+    assert bench.options["uid"] == "uid-a"

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from controlplane.base.clock import ManualClock
 from controlplane.controllers.expectations import EXPECTATION_TIMEOUT_S, Expectations
+from controlplane.controllers.workloads.lost_pods_decide import decide_lost_pods
 from controlplane.controllers.workloads.replicaset_decide import (
     BURST_REPLICAS,
     claim_pods,
@@ -18,6 +19,8 @@ from controlplane.controllers.workloads.replicaset_decide import (
     new_pod,
     slow_start_batches,
 )
+from controlplane.kube.pod_mobility import with_lost_mark
+from controlplane.kube.pod_moves import REPLACES
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers.objects import pod, replica_set, whole
 
@@ -157,3 +160,24 @@ def test_expectations_hold_until_seen_failed_or_too_old() -> None:
     expected.expect_creation("k", "lost")
     clock.advance(EXPECTATION_TIMEOUT_S)
     assert expected.wait_s("k") is None
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("is_ready", "deleted"), [(False, []), (True, ["old"])])
+def test_a_moving_pod_is_deleted_only_when_its_replacement_is_ready(is_ready: bool, deleted: list[str]) -> None:
+    new = pod("new", ready=is_ready)
+    new.metadata.annotations[REPLACES] = "old"
+    assert names(whole(decide_scale(replica_set(1), [pod("old"), new], everywhere)).delete) == deleted
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("ready_for_s", "deleted"), [(1, []), (100, ["new"])])
+def test_a_replacement_is_deleted_only_when_the_lost_pod_has_stayed_ready(ready_for_s: int, deleted: list[str]) -> None:
+    pods = [with_lost_mark(pod("lost"), "Silent", 0), pod("new", created_s=1)]
+    assert names(decide_lost_pods(replica_set(1), pods, everywhere, lambda _: ready_for_s, 0).delete) == deleted
+
+
+@pytest.mark.quick
+def test_a_replacement_stays_if_the_set_needs_it_for_another_lost_pod() -> None:
+    lost = [with_lost_mark(one, "Silent", 0) for one in (pod("back"), pod("away", node="suspect"))]
+    assert not decide_lost_pods(replica_set(2), [*lost, pod("new", created_s=1)], everywhere, lambda _: 100, 0).delete

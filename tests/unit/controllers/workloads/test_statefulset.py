@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
-from controlplane.controllers.workloads.revisions import Revisions
+from controlplane.controllers.workloads.revisions import HASH_LABEL, Revisions
 from controlplane.controllers.workloads.statefulset_decide import SetStep, decide
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from tests.unit.controllers import objects
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
 pytestmark = pytest.mark.usefixtures("managers_client")
@@ -297,3 +298,40 @@ async def test_who_its_pods_are_never_changes() -> None:
         await f.apply(SET)
         with pytest.raises(InvalidError, match="updates to statefulset spec for fields other than 'replicas'"):
             await f.apply(SET, podManagementPolicy="Parallel")
+
+
+def deleted_ordinals(stateful_set: StatefulSet, states: str) -> list[int]:
+    """Decide one step. Each word describes a pod: its revision, with a question mark if the pod is not ready."""
+    pods = []
+    for ordinal, state in enumerate(states.split()):
+        labels = {HASH_LABEL: state.rstrip("?")}
+        pods.append(objects.pod(f"db-{ordinal}", ready=not state.endswith("?"), labels=labels))
+    step = decide(stateful_set, "old", "new", pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100)
+    return [pods.index(pod) for pod in step.delete]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("spec", "states", "deleted"),
+    [
+        ({"replicas": 1}, "new new new", [2]),
+        ({"replicas": 1}, "new? new", []),
+        ({"replicas": 1}, "new new? new?", []),
+        ({"replicas": 1, "podManagementPolicy": "Parallel"}, "new new new", [2, 1]),
+        ({"replicas": 3}, "old old new", [1]),
+        ({"replicas": 2, "updateStrategy": {"type": "OnDelete"}}, "old old", []),
+        ({"replicas": 2, "updateStrategy": {"rollingUpdate": {"partition": 1}}}, "old new", []),
+        ({"replicas": 2, "podManagementPolicy": "Parallel"}, "old? new?", []),
+        ({"replicas": 2, "podManagementPolicy": "Parallel"}, "old? old", [0]),
+    ],
+)
+def test_a_step_deletes_only_the_pods_that_the_policies_allow(
+    spec: dict[str, object], states: str, deleted: list[int]
+) -> None:
+    assert deleted_ordinals(StatefulSet(metadata={"name": "db"}, spec=spec), states) == deleted
+
+
+@pytest.mark.quick
+def test_a_set_that_is_being_deleted_leaves_its_pods_to_the_garbage_collector() -> None:
+    stateful_set = StatefulSet(metadata={"name": "db", "deletionTimestamp": {"seconds": 1}})
+    assert deleted_ordinals(stateful_set, "new") == []

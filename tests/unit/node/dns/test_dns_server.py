@@ -16,6 +16,7 @@ from node.dns import dns_message as dns
 from node.dns import dns_server, socket_handover
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import DnsServer, Upstream, address_for
+from tests.fakes.hanging import in_virtual_time, never
 from tests.unit.node.dns.cluster_names_support import Known
 from tests.unit.node.proxy.relay_support import free_port
 from tests.unit.node.proxy.table_support import endpoint_slice, service
@@ -256,6 +257,7 @@ async def test_a_service_with_a_bad_address_fails_for_itself_alone(node: Node) -
     assert await node.ask(WEB) == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
 
 
+@pytest.mark.quick
 async def test_until_the_services_are_known_a_question_waits(node: Node) -> None:
     """Otherwise an existing Service would seem missing after each start of the agent."""
     node.synced.clear()
@@ -334,3 +336,14 @@ async def test_one_client_cannot_fill_the_queue(node: Node, monkeypatch: pytest.
         for _ in range(20):
             flood.sendto(dns.query(1, ("www", "example"), dns.A), node.place)
         assert await node.ask(WEB) == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("name", [WEB, ("www", "example")])
+def test_a_query_fails_if_the_services_never_arrive_or_the_resolver_hangs(
+    name: dns.Labels, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(asyncio, "open_connection", never)
+    server = DnsServer(ClusterNames(Known()), IP, 1, synced=never, upstreams=lambda: [(IP, 2)])
+    answer = in_virtual_time(server.answer(dns.query(9, name, dns.A), tcp=True))
+    assert dns.addresses_in(answer, dns.A) == (dns.SERVER_FAILURE, [])

@@ -110,6 +110,7 @@ async def test_a_closed_idle_connection_is_replaced_at_the_same_endpoint(site: S
     assert await status == 200
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("answer", [b"200 OK", b"101 Go\r\nConnection: Upgrade\r\nUpgrade: chat"])
 async def test_streams_outlive_their_endpoint_and_silence_but_not_death(site: Site, pods: Pods, answer: bytes) -> None:
     first, second = pods

@@ -88,6 +88,7 @@ async def test_the_series_of_replaced_services_and_deleted_ingresses_disappear(s
     await site.until(lambda: not values(text_of(site), service="web"))
 
 
+@pytest.mark.quick
 async def test_a_hung_or_ended_server_does_not_block_the_scrape(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_link, "WAIT_S", 100.0)
     clock, parts = ManualClock(), [b"x" * 3_000_000, b"y"]

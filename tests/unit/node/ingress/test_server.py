@@ -77,6 +77,7 @@ async def test_websockets_pass_and_an_upgrade_to_h2c_is_ignored(site: Site) -> N
     assert ("Upgrade" in seen["headers"], seen["body"]) == (False, b"hi".hex())
 
 
+@pytest.mark.quick
 async def test_requests_that_no_backend_can_answer(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     await site.add_service("empty")
     rules = [rule("", "/missing", "missing"), rule("", "/empty", "empty"), rule("", "/port", "web", port="grpc")]

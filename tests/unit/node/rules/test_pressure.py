@@ -145,3 +145,10 @@ def test_pods_end_by_priority_the_critical_ones_last() -> None:
 def test_a_period_that_makes_no_sense_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--shutdown-grace-by-priority"):
         parse_periods(text)
+
+
+@pytest.mark.quick
+def test_a_static_pod_is_never_evicted() -> None:
+    static = asking("static")
+    static.metadata.uid = "0123456789abcdef"
+    assert ranked([ContainerUsage(static, {"main": MIB})], "memory") == []

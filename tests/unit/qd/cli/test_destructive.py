@@ -27,6 +27,7 @@ def test_recover_dry_run_reports_an_interrupted_recovery(tmp_path: Path) -> None
     assert quarantine.reason(tmp_path)
 
 
+@pytest.mark.quick
 def test_only_kept_data_of_another_cluster_needs_force(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controlplane.qd.procedures.whole_restore.local._save_kept", stop := Mock())
     monkeypatch.setattr("controlplane.qd.procedures.whole_restore.local_settings.LocalSettings.compare", AsyncMock())
@@ -54,3 +55,16 @@ def test_qd_yes_skips_only_optional_questions(monkeypatch: pytest.MonkeyPatch, i
     monkeypatch.setattr("click.confirm", ask := Mock())
     options.confirm("Delete?", in_scripts=in_scripts)
     assert ask.called == in_scripts
+
+
+@pytest.mark.quick
+def test_restore_dry_run_of_a_member_writes_nothing_and_refuses_existing_data(
+    snapshot_file: Path, tmp_path: Path
+) -> None:
+    data = tmp_path / "data"
+    member = ("--name", "a", "--data-dir", str(data), "--initial-cluster", "a=127.0.0.1:1@127.0.0.1:2@127.0.0.1:3")
+    words = ("snapshot", "restore", str(snapshot_file), *member, "--cluster-token", "new", "--dry-run")
+    assert "would write the data of member a" in qd(*words).output
+    assert not data.exists()
+    (data / "wal" / "segment").mkdir(parents=True)
+    assert "already holds data" in qd(*words).stderr

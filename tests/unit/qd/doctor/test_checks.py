@@ -302,3 +302,19 @@ def test_a_closed_or_missing_tun_device_is_named(tmp_path: Path, monkeypatch: py
     assert not fixes(system.tun_device(role, machine))
     monkeypatch.setattr("os.access", lambda *_: False)
     assert fixes(system.tun_device(role, machine)) == ["sudo chmod 666 /dev/net/tun"]
+
+
+@pytest.mark.quick
+def test_the_clock_check_waits_only_briefly_for_a_silent_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits_s = []
+
+    def connect(_address: object, timeout_s: float, *_: object) -> None:
+        limits_s.append(timeout_s)
+        raise TimeoutError
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    role = MachineRole(tmp_path, replicas=["127.0.0.1:1"])
+    assert not clock.wall_clock(role, host(tmp_path, outputs={"timedatectl": "yes\n"})).defects
+    assert 0 < limits_s[0] <= 10

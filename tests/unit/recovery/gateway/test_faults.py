@@ -7,6 +7,7 @@ import errno
 import os
 import threading
 from collections import Counter
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -15,13 +16,22 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import StorageError
 from controlplane.base.rand import SystemRand
 from controlplane.client.restic.command import ResticError
+from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1.backup_gateway_pb2 import GatewayJobs
-from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume, SavedVolume, VolumeJob
+from controlplane.pb.quarterdeck.v1.backup_pb2 import (
+    RepositoryGrant,
+    RestoreVolume,
+    SavedVolume,
+    SaveVolumes,
+    VolumeJob,
+)
 from controlplane.recovery import object_store
 from controlplane.recovery.gateway import repository
 from controlplane.recovery.gateway.jobs import BackupGateway
+from controlplane.recovery.gateway.lock import SharedLock
 from controlplane.recovery.gateway.repository import VolumeRepository
 from controlplane.recovery.gateway.restic_format import DATA
+from controlplane.recovery.gateway.transfer import VolumeTransfer
 from tests.unit.recovery.gateway.site import Site, blob_of, tree_of
 
 
@@ -128,3 +138,60 @@ async def test_the_gateway_reports_progress_until_it_calls_the_agent(site: Site,
     await asyncio.wait(gateway._tasks)
     assert len(set(texts)) == 3
     assert texts[-1] == ""
+
+
+@pytest.mark.quick
+def test_an_exclusive_lock_is_found_although_its_owner_has_just_replaced_it(site: Site, monkeypatch) -> None:
+    old = site.repository.write_document("locks", {"exclusive": True})
+    read = site.repository.read_document
+
+    def replace_and_read(folder: str, name: str):
+        if name == old:
+            site.repository.write_document("locks", {"exclusive": True, "time": "later"})
+            site.repository.remove_lock(old)
+        return read(folder, name)
+
+    monkeypatch.setattr(site.repository, "read_document", replace_and_read)
+    assert SharedLock(site.repository, ManualClock()).finds_exclusive_lock()
+
+
+@pytest.mark.quick
+def test_a_lock_that_cannot_be_read_does_not_count_as_shared(site: Site, monkeypatch) -> None:
+    def refuse(*_):
+        raise StorageError("the bucket does not answer")
+
+    site.repository.write_document("locks", {"exclusive": True})
+    monkeypatch.setattr(site.repository, "read_document", refuse)
+    with pytest.raises(StorageError, match="does not answer"):
+        SharedLock(site.repository, ManualClock()).finds_exclusive_lock()
+
+
+@pytest.mark.quick
+def test_a_cancelled_backup_stores_no_lock(site: Site) -> None:
+    lock = SharedLock(site.repository, ManualClock())
+    lock.close()
+    with pytest.raises(ResticError, match="cancelled"):
+        lock.create()
+    assert site.repository.names("locks") == []
+
+
+@pytest.mark.quick
+async def test_no_backup_starts_beside_a_prune_whose_lock_appears_late(site: Site, monkeypatch) -> None:
+    """A bucket may list a new lock only after a moment."""
+    clock = ManualClock()
+
+    async def show_lock(_seconds: float) -> None:
+        site.repository.write_document("locks", {"exclusive": True})
+        await asyncio.sleep(0)
+
+    async def run_restic(*_) -> None:
+        raise ResticError("the repository is already locked")
+
+    def load_index():
+        raise AssertionError("the backup has started")
+
+    monkeypatch.setattr(clock, "sleep", show_lock)
+    monkeypatch.setattr(site.repository, "load_index", load_index)
+    transfer = VolumeTransfer(Node(), RepositoryGrant(), site.repository, SimpleNamespace(), clock, print)
+    with closing(transfer), pytest.raises(ResticError, match="already locked"):
+        await transfer.save(SaveVolumes(), SimpleNamespace(run=run_restic), print)

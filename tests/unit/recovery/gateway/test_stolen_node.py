@@ -103,6 +103,7 @@ def test_a_tree_cannot_hide_references_that_restic_would_follow(site: Site, tree
         site.backup().upload(blob_of(TREE, tree.encode()))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("stolen", ["data", "directory", "snapshot"])
 def test_a_snapshot_cannot_refer_to_the_blobs_of_other_volumes(site: Site, stolen: str) -> None:
     """A restore of that snapshot would hand them out."""

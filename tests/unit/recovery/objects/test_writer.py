@@ -12,10 +12,13 @@ from controlplane.api.codec import to_dict
 from controlplane.client import ApiError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, StatefulSet
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep
 from controlplane.recovery.objects.writer import WAIT_S, PlanWriter
 from controlplane.recovery.resources import ObjectId, object_of
+from tests.fakes.hanging import in_virtual_time
 from tests.unit.controllers.workload_rig import Fleet, fleet
+from tests.unit.qd.cli.rig import Rig
 
 WORKLOAD = """
 apiVersion: apps/v1
@@ -76,3 +79,67 @@ async def test_a_workload_that_is_scaled_up_again_aborts_the_restore(monkeypatch
         await f.pass_time(2 * WAIT_S, step_s=WAIT_S / 2)
         with pytest.raises(ApiError, match="does not stop"):
             stopping.result()
+
+
+PRESENT = "{apiVersion: v1, kind: ConfigMap, metadata: {name: one, namespace: default}, data: {a: present}}"
+
+
+def step_for(action: Any, live_uid: str, key: str = "a") -> ObjectStep:
+    saved = ConfigMap(metadata={"name": "one", "namespace": "default"}, data={key: "saved"})
+    return ObjectStep(ObjectId("ConfigMap", "default", "one"), info_of(ConfigMap), saved, action, live_uid=live_uid)
+
+
+def write(rig: Rig, step: ObjectStep) -> list[str]:
+    """Carry out and verify the step in virtual time, and return the failures."""
+
+    async def run() -> list[str]:
+        writer = PlanWriter(rig.client(), ObjectPlan([step]), asyncio.get_running_loop(), print, print)
+        await writer.write([step])
+        await writer.verify()
+        return writer.failures()
+
+    return in_virtual_time(run())
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("action", ["remove", "replace"])
+def test_an_object_that_was_created_after_the_plan_is_not_deleted(action: str) -> None:
+    rig = Rig()
+    uid = rig.put(PRESENT).metadata.uid
+    assert write(rig, step_for(action, "earlier")) == []
+    meta = rig.get(ConfigMap, "one").metadata
+    assert (meta.uid, meta.HasField("deletionTimestamp")) == (uid, False)
+
+
+@pytest.mark.quick
+def test_a_reset_does_not_delete_the_object() -> None:
+    rig = Rig()
+    uid = rig.put(PRESENT).metadata.uid
+    assert write(rig, step_for("reset", uid)) == []
+    after = rig.get(ConfigMap, "one")
+    assert (after.metadata.uid, after.data["a"]) == (uid, "saved")
+
+
+@pytest.mark.quick
+def test_an_object_stays_if_its_replacement_would_be_refused() -> None:
+    rig = Rig()
+    present = rig.put(PRESENT)
+    (failure,) = write(rig, step_for("replace", present.metadata.uid, key="not a key"))
+    assert "not a key" in failure
+    assert rig.get(ConfigMap, "one") == present
+
+
+@pytest.mark.quick
+def test_a_replaced_object_leaves_its_dependents() -> None:
+    rig = Rig()
+    write(rig, step_for("replace", rig.put(PRESENT).metadata.uid))
+    assert rig.get(ConfigMap, "one").metadata.finalizers == ["orphan"]
+
+
+@pytest.mark.quick
+def test_a_restore_fails_if_an_object_is_not_bound_to_its_volume_in_time() -> None:
+    rig = Rig()
+    step = step_for("reset", rig.put(PRESENT).metadata.uid)
+    step.volume = "retained"
+    (failure,) = write(rig, step)
+    assert "not bound to the volume retained" in failure

@@ -34,6 +34,7 @@ from node.runtime.base import (
 )
 from node.runtime.cri import runtime as runtime_module
 from node.runtime.cri.image_volumes import has_image_volumes
+from node.runtime.cri.images import to_remove
 from node.runtime.cri.leftovers import is_in_group_of, is_shim_of
 from node.runtime.cri.runtime import CriRuntime
 from tests.unit.node.runtime.cri.fake_cri import FakeCri
@@ -337,6 +338,7 @@ async def test_a_stop_waits_for_a_runtime_that_is_away(start: Start, fake: FakeC
     assert runtime.status(info.id).exit_code == 143
 
 
+@pytest.mark.quick
 async def test_a_pod_is_removed_with_its_directory_or_again_later(
     start: Start, fake: FakeCri, layout: Layout, clock: ManualClock
 ) -> None:
@@ -663,6 +665,7 @@ async def test_an_agent_waits_for_a_runtime_that_is_still_starting(
     await runtime.close()
 
 
+@pytest.mark.quick
 async def test_a_full_disk_costs_no_image_that_pods_need_and_cannot_be_pulled(
     start: Start, fake: FakeCri, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -688,6 +691,7 @@ async def test_a_full_disk_costs_no_image_that_pods_need_and_cannot_be_pulled(
     ]
 
 
+@pytest.mark.quick
 async def test_a_full_disk_costs_no_image_that_is_pulled_anew(
     start: Start, fake: FakeCri, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -785,3 +789,27 @@ async def test_a_run_of_an_earlier_boot_is_recognized(start: Start, monkeypatch:
     assert [one.is_before_reboot for one in (await start()).list_containers()] == [False]
     monkeypatch.setattr(procs, "boot_id", lambda: "next")
     assert [one.is_before_reboot for one in (await start()).list_containers()] == [True]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("free_bytes", "removed"), [(16, []), (14, ["oldest"]), (0, ["oldest", "old"])])
+def test_only_a_full_disk_costs_images_and_only_those_unused_for_a_while(free_bytes: int, removed: list[str]) -> None:
+    used_s = {"recent": 999, "old": 2, "oldest": 1, "pinned": 0}
+    images = [cri.Image(id=name, size=7, pinned=name == "pinned") for name in used_s]
+    assert [image.id for image in to_remove(images, used_s, 1000, 100, free_bytes)] == removed
+
+
+@pytest.mark.quick
+async def test_a_sandbox_is_not_removed_for_another_pod_or_by_another_agent(
+    start: Start, fake: FakeCri, tmp_path: Path
+) -> None:
+    runtime = await start()
+    await run(runtime, a_pod())
+    await runtime.remove_pod_sandbox("uid-other")
+    other_layout = Layout(tmp_path / "other")
+    other_layout.prepare()
+    other = CriRuntime(fake.address, other_layout, clock=ManualClock())
+    await other.start()
+    await other.remove_pod_sandbox("uid-a")
+    await other.close()
+    assert len(fake.sandboxes) == 1

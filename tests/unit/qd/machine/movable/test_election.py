@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import pytest
 
+from controlplane.qd.machine.movable.abandoned import AbandonedAddress
 from controlplane.qd.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
 
 FIT = Fitness(127)
@@ -83,6 +85,7 @@ class Network:
                 host.inbox.append(frame)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(10))
 def test_the_last_machine_takes_the_address_within_a_second_of_each_failure(seed: int) -> None:
     network = Network(FIT, FIT, FIT, seed=seed)
@@ -104,6 +107,7 @@ def test_the_address_does_not_move_back_to_a_machine_that_returns() -> None:
     assert (network.holders, network.moves) == (second, moves)
 
 
+@pytest.mark.quick
 def test_the_address_stays_while_its_holder_is_upgraded() -> None:
     network = Network(FIT, FIT, FIT)
     (holder,), moves = network.holders, network.moves
@@ -113,6 +117,7 @@ def test_the_address_stays_while_its_holder_is_upgraded() -> None:
     assert (network.run(10.0), network.holders, network.moves) == (0.0, [holder], moves)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("fitness", [Fitness.LEAVING, FIT & ~Fitness.SCHEDULABLE, FIT & ~Fitness.ENDPOINTS])
 def test_a_holder_pauses_new_connections_and_then_hands_over_without_a_gap(fitness: int) -> None:
     network = Network(FIT, FIT, FIT)
@@ -126,6 +131,7 @@ def test_a_holder_pauses_new_connections_and_then_hands_over_without_a_gap(fitne
     assert not any(host.is_paused for host in network.hosts.values())
 
 
+@pytest.mark.quick
 def test_a_lone_machine_that_leaves_drops_the_address() -> None:
     network = Network(FIT)
     network.set_fitness("a", Fitness.LEAVING)
@@ -166,6 +172,7 @@ def test_a_machine_that_was_cut_off_alone_gives_the_address_back() -> None:
         assert network.holders == [holder]
 
 
+@pytest.mark.quick
 def test_no_machine_keeps_or_takes_the_address_of_a_foreign_host() -> None:
     network = Network(FIT, FIT)
     network.hosts["printer"] = Host(None, has_address=True)
@@ -222,3 +229,41 @@ def test_a_cordoned_holder_hands_over_to_a_machine_without_a_replica() -> None:
     network.set_fitness("a", FIT & ~Fitness.SCHEDULABLE)
     network.run(2.0)
     assert network.holders == ["b"]
+
+
+@pytest.mark.quick
+def test_a_starting_machine_listens_before_it_probes() -> None:
+    assert AddressElection(b"a", FIT, 0.0, chance=0.0).tick(STEP_S) == []
+
+
+@pytest.mark.quick
+def test_a_better_machine_takes_the_address_from_a_holder_that_never_answers_its_bids() -> None:
+    election = AddressElection(b"a", FIT, 0.0, chance=0.0)
+    advert = Message(MessageKind.ADVERT, b"b", FIT & ~Fitness.APPLICATIONS, 1, b"", True, None)
+    held = []
+    for tenth in range(20):
+        election.heard(advert, tenth / 10)
+        held.append(election.holds)
+    assert (held[5], held[-1]) == (False, True)
+
+
+@pytest.mark.quick
+def test_a_former_holder_resumes_its_connections_although_no_successor_appears() -> None:
+    network = Network(FIT, FIT)
+    (holder,) = network.holders
+    network.set_fitness(holder, Fitness.LEAVING)
+    while not network.hosts[holder].is_paused:
+        network.run(STEP_S)
+    network.hosts = {holder: network.hosts[holder]}
+    network.run(2.0)
+    assert not network.hosts[holder].is_paused
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("silent_s", "is_abandoned"), [(0.1, False), (1.0, True), (60.0, False)])
+def test_an_address_counts_as_abandoned_only_between_missed_adverts_and_its_expiry(
+    silent_s: float, is_abandoned: bool
+) -> None:
+    address = AbandonedAddress(lambda _: SimpleNamespace(is_refused=lambda: True))
+    address.heard_advert(b"a", 0.0)
+    assert address.explains(b"a", 6443, silent_s) == is_abandoned

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Service
 from controlplane.qd.cli.snapshot import restore
+from controlplane.qd.procedures.partial_restore.undoable import confirm_replacements
+from controlplane.recovery.objects.plan import ObjectPlan
 from tests.unit.qd.cli.rig import Rig, save
 
 NAMESPACES = ("default", "shop")
@@ -51,6 +53,7 @@ def test_restore_changes_only_the_namespace_before_the_command(
     assert (restored(rig), full_restores) == (["shop"], [])
 
 
+@pytest.mark.quick
 def test_dry_run_accepts_the_namespace_before_the_command(rig: Rig, file: str) -> None:
     assert "in namespace shop created (dry run)" in rig.ok("-n", "shop", "snapshot", "restore", file, "--dry-run")
     assert restored(rig) == []
@@ -109,3 +112,33 @@ def test_import_applies_only_the_namespace(rig: Rig, file: str) -> None:
 def test_variable_does_not_narrow_an_export(rig: Rig, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QD_NAMESPACE", "shop")
     assert "namespace: default" in rig.ok("snapshot", "export", file, "-")
+
+
+@pytest.mark.quick
+def test_a_script_replaces_no_object_without_confirmation(rig: Rig, tmp_path: Path) -> None:
+    service = "{apiVersion: v1, kind: Service, metadata: {name: a, namespace: default}, spec: {%s}}"
+    rig.put(service % "clusterIP: None")
+    file = save(rig, tmp_path / "before.qdsnap")
+    rig.delete(Service, "a")
+    present = rig.put(service % "ports: [{port: 80}]")
+    result = rig.run("snapshot", "restore", file, "--object", "service/a", "--no-undo", stdin="n\n")
+    assert "Delete the objects that are marked `replace`" in result.stderr
+    assert rig.get(Service, "a") == present
+
+
+@pytest.mark.quick
+def test_a_script_replaces_no_files_without_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:
+    questions: list[str] = []
+    monkeypatch.setattr("click.confirm", lambda question, **_: questions.append(question))
+    confirm_replacements(ObjectPlan(), has_volumes=True)
+    assert questions == ["Restart the pods of these claims with the earlier files?"]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("more", [(), ("--dry-run", "--yes")])
+def test_an_undo_removes_nothing_in_a_dry_run_or_without_confirmation(
+    rig: Rig, file: str, more: tuple[str, ...]
+) -> None:
+    rig.ok("-n", "shop", "snapshot", "restore", file, "--yes")
+    assert "undoing" in rig.run("backup", "undo", "-n", "shop", *more, stdin="n\n").stdout
+    assert restored(rig) == ["shop"]

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
+from controlplane.base.errors import ConfigError, StorageError
+from controlplane.qd.cli_common.common import CliSettings, CommandError
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.replaced import keep_data
+from controlplane.qd.local_cluster.restore import restore_replicas
+from controlplane.qd.procedures.whole_restore.way_back import state_saved
 from tests.unit.qd.cli.commands import qd
 
 
@@ -45,3 +50,54 @@ def test_a_data_directory_that_is_a_link_to_another_disk_stays_there(cluster: Lo
     keep_data(cluster)
     assert (link.is_symlink(), list(link.iterdir())) == (True, [])
     assert (cluster.root / "before-restore-1" / link.name / "wal").is_dir()
+
+
+@pytest.mark.quick
+def test_a_restore_is_refused_while_a_replica_runs(cluster: LocalCluster, snapshot_file: Path) -> None:
+    cluster.start("r1")
+    result = qd("snapshot", "restore", str(snapshot_file), "--force", "--dry-run")
+    assert "still running: r1" in result.stderr
+
+
+@pytest.fixture
+def present_file(cluster: LocalCluster) -> Path:
+    """A file in the data directory of the replica."""
+    cluster.replica_dir("r1").mkdir(parents=True, exist_ok=True)
+    (path := cluster.replica_dir("r1") / "present").write_text("data")
+    return path
+
+
+@pytest.mark.quick
+def test_a_restore_keeps_the_data_that_it_replaces(
+    cluster: LocalCluster, snapshot_file: Path, present_file: Path
+) -> None:
+    restore_replicas(cluster, snapshot_file)
+    assert (cluster.root / "before-restore-1" / "r1" / present_file.name).read_text() == "data"
+
+
+@pytest.mark.quick
+def test_the_snapshot_of_another_cluster_replaces_no_data(
+    cluster: LocalCluster, snapshot_file: Path, present_file: Path
+) -> None:
+    with pytest.raises(ConfigError, match="--force"):
+        restore_replicas(cluster, snapshot_file, force=False)
+    assert present_file.exists()
+
+
+@pytest.mark.quick
+def test_a_restore_without_room_replaces_no_data(
+    cluster: LocalCluster, snapshot_file: Path, present_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    full = shutil.disk_usage(cluster.root)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
+    with pytest.raises(StorageError, match="the replicas' new data"):
+        restore_replicas(cluster, snapshot_file)
+    assert present_file.exists()
+
+
+@pytest.mark.quick
+async def test_no_restore_begins_if_the_present_state_cannot_be_saved(tmp_path: Path) -> None:
+    (tmp_path / "undo").touch()
+    with pytest.raises(CommandError, match="nothing was changed"):
+        async with state_saved(CliSettings(folder=tmp_path), None, force=False):
+            pytest.fail("the restore has begun")

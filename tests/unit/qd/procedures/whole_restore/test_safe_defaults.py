@@ -30,6 +30,7 @@ def test_the_user_chooses_among_clusters_that_ran_at_the_same_time(tmp_path, com
     assert len(list(life.root.rglob("*.qdsnap"))) == 4
 
 
+@pytest.mark.quick
 async def test_a_restore_that_could_give_a_pod_earlier_files_needs_force(monkeypatch):
     monkeypatch.setattr(running, "are_volumes_settled", AsyncMock(return_value=False))
     settings = Mock(client=AsyncMock)
