@@ -133,6 +133,7 @@ async def test_restore_is_confirmed_while_writes_keep_the_replicas_at_different_
     assert {store.state_hash(restored.hash_revision) for store in cluster.stores} == {restored.state_hash}
 
 
+@pytest.mark.quick
 async def test_restore_is_not_confirmed_if_a_replica_has_another_state_hash(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +143,7 @@ async def test_restore_is_not_confirmed_if_a_replica_has_another_state_hash(
         await restore_live(plan, cluster.endpoints, credentials=None)
 
 
+@pytest.mark.quick
 async def test_a_setting_that_changes_while_the_state_is_sent_stays(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
