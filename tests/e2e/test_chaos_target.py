@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 import yaml
@@ -53,11 +54,9 @@ def test_the_death_of_the_only_pods_node_is_reported_as_downtime(qd: Qd) -> None
     assert any("no URL was down" in line for line in failed), done.stdout
 
 
-def test_heal_needs_no_options_to_undo_a_scale_that_chaos_toolkit_has_left(qd: Qd) -> None:
-    def replicas() -> int:
-        return int(
-            json.loads(qd.ok("-n", "shop", "get", "deployment", "cart", "-o", "json").stdout)["spec"]["replicas"]
-        )
+def test_a_scale_without_a_rollback_is_undone_when_chaos_toolkit_exits(qd: Qd) -> None:
+    def cart() -> Any:
+        return json.loads(qd.ok("-n", "shop", "get", "deployment", "cart", "-o", "json").stdout)
 
     raw = yaml.safe_load((FOLDER / "pod-kill.yaml").read_text())
     provider = {"type": "python", "module": "chaos.ctk.actions", "func": "scale", "arguments": {"times": 2}}
@@ -65,7 +64,8 @@ def test_heal_needs_no_options_to_undo_a_scale_that_chaos_toolkit_has_left(qd: Q
     del raw["steady-state-hypothesis"]["probes"][:-1]
     (qd.folder / "grow.yaml").write_text(yaml.safe_dump(raw))
     qd.ok("chaos", "heal", "-n", "shop", "--workload", "cart")  # waits for the steady state
+    generation = cart()["metadata"]["generation"]
     chaos_run(qd, "grow.yaml", QD_CHAOS_NAMESPACE="shop", QD_CHAOS_WORKLOAD="cart", QD_CHAOS_URL="http://cart/")
-    assert replicas() == 2
-    assert "undid 1 fault;" in qd.ok("chaos", "heal").stdout
-    assert (replicas(), undo_list(qd)) == (1, [])
+    after = cart()
+    assert after["metadata"]["generation"] == generation + 2, "the Deployment was scaled up and down"
+    assert (after["spec"]["replicas"], undo_list(qd)) == (1, [])
