@@ -456,7 +456,8 @@ class _Restore:
                     Code.UNAVAILABLE,
                     f"restored at revision {revision}, but the replicas do not report the same state; see `qd status`",
                 )
-            compared = max((answer.revision for answer in there), default=compared)
+            # A replica of 0.9.0 reports only its current revision, so every other round asks all replicas for theirs.
+            compared = 0 if compared else max((answer.revision for answer in there), default=0)
             await self._clock.sleep(_RETRY_S)
 
 

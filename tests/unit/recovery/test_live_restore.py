@@ -134,6 +134,25 @@ async def test_restore_is_confirmed_while_writes_keep_the_replicas_at_different_
 
 
 @pytest.mark.quick
+async def test_restore_is_confirmed_under_writes_beside_a_replica_that_reports_only_its_current_revision(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A replica of 0.9.0 does so."""
+    plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
+    status, turn = OperatorClient.status, asyncio.Lock()
+
+    async def after_a_write_in_each_round(client: OperatorClient, *, revision: int = 0) -> object:
+        async with turn:
+            if client.endpoint == cluster.endpoints[0]:
+                await cluster.kv.put(PutRequest(key=b"busy"))
+                revision = 0
+            return await status(client, revision=revision)
+
+    monkeypatch.setattr(OperatorClient, "status", after_a_write_in_each_round)
+    restored = await restore_live(plan, cluster.endpoints, credentials=None)
+    assert (restored.replicas, restored.behind) == (["r1", "r2", "r3"], [])
+
+
 async def test_restore_is_not_confirmed_if_a_replica_has_another_state_hash(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
