@@ -62,14 +62,18 @@ class _History:
 
 
 def _histories(found: Audit) -> list[_History]:
-    """Split the backups at each jump of both the term and the revision. Only such a recovery causes both."""
+    """Split the backups at each jump of both the term and the revision, which such a recovery causes."""
     states = [(name.term, name.revision) for name in found.snapshots]
     states += [(name.last_term, name.revision) for name in found.segments if name.revision]
+    # A pack that continues the log may hold two other events: a recovery without a loss, and a live restore.
+    ends = {name.last for name in found.segments}
+    continued = {(name.last_term, name.revision) for name in found.segments if name.packed and name.first - 1 in ends}
     first_terms = [
         term - term % TERM_BUMP
         for (term_before, revision_before), (term, revision) in pairwise(sorted(states))
-        # The lost writes make the jump of the revision smaller.
-        if term // TERM_BUMP > term_before // TERM_BUMP and revision - revision_before > RESTORE_REVISIONS // 2
+        if term // TERM_BUMP > term_before // TERM_BUMP
+        and revision - revision_before > RESTORE_REVISIONS // 2  # the lost writes make the jump smaller
+        and (term, revision) not in continued
     ]
     histories = [_History() for _ in range(len(first_terms) + 1)]
     for snapshot in found.snapshots:
@@ -103,8 +107,7 @@ def _check_segment(repository: Repository, name: SegmentName, terms: dict[int, s
     """Check all entries of a segment.
 
     Args:
-        terms: maps the index of each segment's last entry to the terms found there. An index has several terms if the
-            archive contains two histories, as after a recovery without a majority.
+        terms: maps the index of each segment's last entry to the terms found there.
     """
     index = name.first
     while index <= name.last:

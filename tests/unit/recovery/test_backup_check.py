@@ -104,6 +104,18 @@ def test_a_recovery_that_keeps_the_revisions_excuses_no_gap(life: Life) -> None:
     assert problems(life) == [gap(4, 5)]
 
 
+def test_a_lossless_recovery_and_a_live_restore_in_one_pack_begin_no_new_history(life: Life) -> None:
+    write_until(life, 3)
+    life.term += TERM_BUMP
+    state = restored_state(load(life.store.snapshot()), revision_bump=RESTORE_REVISIONS, applied_index=life.index)
+    life.store.restore(state)
+    life.put(b"k")
+    life.archive(4, 4, previous_term=life.term - TERM_BUMP)
+    write_until(life, 5)
+    life.pack(2)
+    assert problems(life) == []
+
+
 @pytest.mark.parametrize("output", [[], ["--output", "json"]])
 def test_verify_counts_one_problem_in_the_singular(life: Life, output: list[str]) -> None:
     write_until(life, 3)[2].unlink()
