@@ -25,7 +25,7 @@ import shutil
 import signal
 import threading
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -33,6 +33,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from controlplane.base.files.directories import unmount_below
 from controlplane.qd.local_cluster.faults.hosts import missing
 from tests.durations import ROOT, Tiers, file_of
 
@@ -110,6 +111,13 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
         for logger, level in zip((root, ours), levels, strict=True):
             logger.setLevel(level)  # this also clears every logger's cache of enabled levels
         logging.captureWarnings(capture=False)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _unmount_temporary_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Remove the mounts that killed agents leave. Later runs of pytest would fail when they delete the folder."""
+    yield
+    unmount_below(tmp_path_factory.getbasetemp())
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
