@@ -540,8 +540,7 @@ class LocalCluster:
         """Remove the folder. Call :meth:`down` first.
 
         Raises:
-            ProcessError: a process is running, or the folder cannot be removed. A pod that ran as root may have left a
-                mount there.
+            ProcessError: a process is running, or the folder cannot be removed, for example because of a mount in it.
         """
         still = self.running()
         if still:
@@ -550,6 +549,8 @@ class LocalCluster:
             if os.path.ismount(place):  # left by a chaos fault that was not undone
                 _unmount(place)
         try:
+            for directory in self.root.glob("nodes/*/pods"):
+                unmount_below(directory)  # a killed agent leaves the Secrets of its pods in memory
             remove_tree(self.root)
         except OSError as error:
             raise ProcessError(f"{self.root} was not removed: {error}") from error
@@ -646,6 +647,7 @@ class LocalCluster:
         if self.spec.has_images:
             self.containerd.remove_pods(self.node_dir(name))
             unmount_below(self.node_dir(name))
+        unmount_below(self.node_dir(name) / "pods")
         with self._changing_spec():
             self.become(self.spec.without_node(name))
             with contextlib.suppress(OSError):  # files that cannot be removed do no harm
