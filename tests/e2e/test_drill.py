@@ -1,4 +1,4 @@
-"""A short drill with every disaster on one fleet, and a drill that is interrupted."""
+"""A short drill with every quick disaster on one fleet, and a drill that is interrupted."""
 
 from __future__ import annotations
 
@@ -55,13 +55,14 @@ def _left(tmp_path: Path) -> list[str]:
     return found
 
 
-def test_a_fleet_comes_back_from_every_disaster(tmp_path: Path) -> None:
-    with _started(tmp_path, "--port-base", "28000") as drill:
+def test_a_fleet_comes_back_from_every_quick_disaster(tmp_path: Path) -> None:
+    names = ["namespace deleted", "swapped live", "all replicas lost", "newest backup damaged"]
+    with _started(tmp_path, "--port-base", "28000", *(f"--only={name}" for name in names)) as drill:
         out, said = drill.communicate(timeout=360)
     assert drill.returncode == 0, out + said
     lines = [re.split(r" {2,}", line.rstrip()) for line in out.splitlines()]
     headings, rows = lines[0], {line[0]: dict(zip(lines[0], line, strict=True)) for line in lines[1:-1]}
-    assert list(rows) == ["namespace deleted", "swapped live", "all replicas lost", "newest backup damaged"], out
+    assert list(rows) == names, out
     for name, row in rows.items():
         assert (row["VERDICT"], row["PODS RESTARTED"]) == ("PASS", "0"), name
         measured = {heading for heading in headings if row[heading].endswith(" s")}
