@@ -112,6 +112,8 @@ def test_a_snapshot_that_the_keys_do_not_open_is_refused_before_any_change(tmp_p
         qd.ok("local", "down")
         use_key(b"b")
         assert "--allow-unreadable" in qd.run("snapshot", "restore", "old", "--yes").stderr
+        spec["extra_replica_args"].append("--lost-encryption-keys=aesgcm:key")
+        (qd.root / "cluster.json").write_text(json.dumps(spec))
         qd.ok("local", "up")
         create(qd, "ConfigMap", "later")
         for option in ("--dry-run", "--yes"):
