@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.request import Request
+from controlplane.api.stored.objects import ObjectStore
 from controlplane.kube.errors import ApiError, ConflictError, InvalidError, NotFoundError
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.fakes.races import before_next_call
 from tests.unit.api.support import Cluster, config_map, pod
 
 
@@ -257,3 +259,27 @@ async def test_a_negative_grace_period_does_not_remove_a_running_pod_at_once(clu
     await cluster.create(pod("a", node="n1"))
     held = await cluster.delete("pods", "a", grace_period_seconds=-5)
     assert held.metadata.deletionGracePeriodSeconds == 1
+
+
+@pytest.mark.quick
+async def test_a_dry_run_with_a_request_id_honours_the_resource_version(cluster: Cluster) -> None:
+    version = (await cluster.create(config_map("c"))).metadata.resourceVersion
+    await cluster.patch("configmaps", "c", {"data": {"k": "v"}})
+    options = api_pb2.WriteOptions(dry_run=True, request_id=b"1" * 16)
+    with pytest.raises(ConflictError):
+        await cluster.delete("configmaps", "c", resource_version=version, options=options)
+
+
+@pytest.mark.quick
+async def test_a_budget_protects_a_pending_pod_that_becomes_ready_during_its_eviction(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    budget = {"metadata": {"name": "all"}, "spec": {"selector": {}, "minAvailable": 1}}
+    await cluster.apply({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", **budget})
+    ready = await cluster.create(pod("a", node="n1"))
+    ready.status.phase = "Running"
+    ready.status.conditions.add(type="Ready", status="True")
+    before_next_call(monkeypatch, ObjectStore, "commit", lambda: cluster.update_status(ready))
+    with pytest.raises(ApiError, match="disruption budget"):
+        await cluster.api.evict(api_pb2.EvictRequest(namespace="default", name="a"))
+    assert not (await cluster.get("pods", "a")).metadata.HasField("deletionTimestamp")

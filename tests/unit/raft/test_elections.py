@@ -338,3 +338,19 @@ def test_a_follower_yields_only_once_to_a_peer_that_never_campaigns() -> None:
         fleet.step(waiting)
         fleet.clock.advance(0.01)
     assert any(message.HasField("pre_vote") for message in fleet.wires[waiting, asking])
+
+
+@pytest.mark.quick
+def test_a_very_slow_apply_delays_the_replacement_of_a_lost_leader_by_at_most_ten_seconds() -> None:
+    fleet = Fleet(3)
+    old = fleet.elect()
+    fleet.taking(b"long", 60.0)
+    fleet.put(old, b"long", timeout_s=600)
+    fleet.pass_time(0.3)
+    assert all(machine.busy_until_s > fleet.clock.monotonic() for machine in fleet.machines.values())
+    fleet.isolate(old)
+    for _ in range(70):
+        fleet.clock.advance(1)
+        fleet.settle(1)
+    fleet.pass_time(3)
+    assert fleet.leader() != old

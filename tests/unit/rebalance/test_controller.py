@@ -10,19 +10,23 @@ from typing import Any
 
 import pytest
 
+from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import NotFoundError, UnavailableError
 from controlplane.client.fenced import FencedClient
+from controlplane.controllers.workloads.replicaset_decide import new_pod
 from controlplane.kube.objects import pod_is_ready
-from controlplane.kube.pod_moves import ENABLED, REBALANCE, REPLACES
+from controlplane.kube.pod_moves import ENABLED, MOVES_TO, REBALANCE, RECORD, REPLACES, WITH_EMPTY_DIRS
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.rebalance.controller import Rebalancer
+from controlplane.rebalance.plan import snapshot_of
 from controlplane.rebalance.record import MoveRecord
+from tests.fakes.api import FakeApi
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.workload_rig import Fleet, add_node, fleet
-
-pytestmark = pytest.mark.slow
+from tests.unit.rebalance.support import nodes, workload
 
 WEB = """
 apiVersion: apps/v1
@@ -211,3 +215,74 @@ async def test_no_ready_pod_is_deleted_without_a_ready_surplus_under_random_faul
         assert (violations, await c.marks(), len(counts), sum(counts)) == ([], [], 3, replica_set.spec.replicas)
         assert counts[-1] - counts[0] <= 1
         assert f.events.reasons().count("Rebalancing") >= 3
+
+
+EMPTY_DIR = "volumes: [{name: d, emptyDir: {}}]"
+
+
+def crowded(annotations: dict[str, str], pod_spec: str = "") -> FakeApi:
+    """A cluster with two nodes, of which n0 has both pods of a ReplicaSet with these annotations."""
+    api, web = FakeApi(), workload([2, 0], pod_spec)
+    web.deployment.status.observedGeneration = 1
+    web.replica_set.metadata.ownerReferences[0].uid = api.put(web.deployment).metadata.uid
+    web.replica_set.metadata.annotations.update(annotations)
+    for one in (*nodes(2), web.replica_set, *web.pods):
+        api.put(one)
+    return api
+
+
+async def reconcile(api: FakeApi, after_s: float = 0) -> None:
+    rebalancer = await with_frozen_caches(
+        api, lambda env: Rebalancer(env, lambda: snapshot_of(api.all(Node), api.all(Pod)))
+    )
+    api.clock.advance(after_s)
+    await rebalancer.reconcile(f"default/{api.all(ReplicaSet)[0].metadata.name}")
+
+
+def is_moving(api: FakeApi) -> bool:
+    return any(REPLACES in pod.metadata.annotations for pod in api.all(Pod))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("mode", "moves"), [(ENABLED, False), (WITH_EMPTY_DIRS, True)])
+async def test_a_pod_with_an_empty_dir_moves_only_if_the_request_allows_its_loss(mode: str, moves: bool) -> None:
+    api = crowded({REBALANCE: mode}, EMPTY_DIR)
+    await reconcile(api)
+    assert is_moving(api) == moves
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("mode", "moves"), [("false", False), (ENABLED, True)])
+async def test_an_unknown_mode_moves_no_pod(mode: str, moves: bool) -> None:
+    api = crowded({REBALANCE: mode})
+    await reconcile(api)
+    assert is_moving(api) == moves
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("after_s", "moves"), [(599, False), (600, True)])
+async def test_no_pod_moves_during_the_pause_after_a_failure(after_s: int, moves: bool) -> None:
+    record = MoveRecord().with_failure("it crashes", ManualClock().wall_ms() // 1000)
+    api = crowded({REBALANCE: ENABLED, RECORD: record.encode()})
+    await reconcile(api, after_s)
+    assert is_moving(api) == moves
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("after_s", "moves"), [(29, False), (31, True)])
+async def test_the_automatic_mode_moves_no_pod_to_a_node_that_has_just_become_ready(after_s: int, moves: bool) -> None:
+    api = crowded({})
+    api.put(Namespace(metadata={"name": "kube-system", "annotations": {REBALANCE: ENABLED}}))
+    await reconcile(api, after_s)
+    assert is_moving(api) == moves
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("after_s", "failures"), [(600, 0), (601, 1)])
+async def test_a_move_fails_if_the_new_pod_is_not_ready_at_the_progress_deadline(after_s: int, failures: int) -> None:
+    api = crowded({REBALANCE: ENABLED})
+    new = new_pod(api.all(ReplicaSet)[0], "new")
+    new.metadata.annotations.update({REPLACES: "web-0-0", MOVES_TO: "n1"})
+    api.put(new)
+    await reconcile(api, after_s)
+    assert MoveRecord.of(api.all(ReplicaSet)[0]).failures == failures

@@ -13,12 +13,16 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
+from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.raft.log import LogOwner
+from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.recovery import lost_quorum
 from controlplane.recovery.object_store import TEMPORARY_PREFIX, _sweep
 from controlplane.recovery.objects.undo import KEEP_DAYS, UndoRecord, complete_record
+from controlplane.recovery.restore import plan_of
 from controlplane.recovery.saver import Saver
+from controlplane.store.store import Store
 from tests.unit.node.virtual import VirtualClock
 from tests.unit.recovery.lost_quorum_support import Directory
 from tests.unit.recovery.support import FakeLog, InlineWorker, Life
@@ -77,3 +81,10 @@ async def test_a_restore_deletes_only_the_undo_records_that_have_expired() -> No
     client.list.return_value = SimpleNamespace(items=[secret("expired", 0), secret("recent", 1)], continue_token="")
     await complete_record(client, UndoRecord())
     assert [call.args[1] for call in client.delete.call_args_list] == ["expired"]
+
+
+def test_a_snapshot_whose_header_has_another_revision_than_its_content_is_not_restored(tmp_path: Path) -> None:
+    path = tmp_path / "a.qdsnap"
+    path.write_bytes(b"".join(encode_snapshot_file(SnapshotHeader(cluster_id=1, revision=7), Store().snapshot())))
+    with pytest.raises(ConfigError, match="has revision 7, but its content has revision 1"):
+        plan_of(path)

@@ -17,8 +17,15 @@ from controlplane.etcd.kv import LocalKV
 from controlplane.kube.backups import BackupSettings, VolumeBackup
 from controlplane.kube.pod_moves import REBALANCE
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest
+from controlplane.pb.etcd.rpc_pb2 import (
+    AuthRoleAddRequest,
+    AuthRoleDeleteRequest,
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    PutRequest,
+)
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
+from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
 from controlplane.recovery.carry_over import carry_over, for_new_cluster
 from controlplane.recovery.installation import Installation, with_installation
 from controlplane.recovery.installation_objects import NAMESPACE_KEY, SETTINGS_KEY, InstallationObjects
@@ -242,3 +249,15 @@ async def test_an_unreadable_snapshot_is_restored_only_on_request(tmp_path):
     RestoreChoices(allow_unreadable=True).check_readable(keyspace)
     with pytest.raises(ConfigError, match="nothing was changed"):
         RestoreChoices().check_readable(keyspace)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("with_settings", "roles"), [(False, []), (True, ["writer"])])
+def test_a_deleted_role_returns_only_with_settings(with_settings, roles):
+    store = Store()
+    raft = FakeRaft(store)
+    raft.commit(Command(auth_role_add=AuthRoleAddRequest(name="writer")))
+    saved = Installation.of(load(store.snapshot()))
+    raft.commit(Command(auth_role_delete=AuthRoleDeleteRequest(role="writer")))
+    present = Installation.of(load(store.snapshot()))
+    assert [one.name for one in carry_over(present, saved, with_settings=with_settings).auth.roles] == roles

@@ -14,12 +14,16 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from multidict import CIMultiDict
 
 from controlplane.api.access.front_proxy import FrontProxy
+from controlplane.api.destinations import Destination
 from controlplane.api.extension_servers import ExtensionServer
 from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.rest import aggregator
 from controlplane.rest.extension_discovery import resources_text
+from controlplane.rest.relay import HttpRelay, Outgoing
+from tests.fakes.hanging import in_virtual_time, never
 from tests.unit.api.access.access_support import ALICE, binding
 from tests.unit.api.support import Cluster
 from tests.unit.rest.forwarding import Front, Handler, echo, server_context, shout, started
@@ -258,3 +262,20 @@ async def test_the_replica_deletes_an_object_only_with_its_uid(front: Front, cod
     with nullcontext() if is_gone else pytest.raises(ApiError, match=f"DELETE {TIDES}/ebb: {code}"):
         await front.aggregator.delete(server, f"{TIDES}/ebb", "7")
     assert seen == [(f"{TIDES}/ebb", {"uid": "7"})]
+
+
+@pytest.mark.quick
+def test_a_request_fails_if_no_endpoint_accepts_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def send() -> None:
+        silent = Destination("http", "127.0.0.1", 1)
+        outgoing = Outgoing(silent, "POST", "/", CIMultiDict(), alternatives=(silent,))
+        relay = HttpRelay()
+        try:
+            async with asyncio.timeout(60), relay.send(outgoing):
+                pytest.fail("there is an answer")
+        finally:
+            await relay.close()
+
+    monkeypatch.setattr("aiohappyeyeballs.start_connection", never)
+    with pytest.raises(ApiError, match="timeout"):
+        in_virtual_time(send())

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from controlplane.base.errors import Code
+from controlplane.base.event_loop.cooperative import CooperativeLoop
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import FencedClient
-from controlplane.client.interface import ApiError
+from controlplane.client.interface import ApiError, UnavailableError
+from controlplane.controllers.base import Environment
 from controlplane.controllers.nodes.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.kube.objects import SUSPECT_CONDITION
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -19,7 +21,11 @@ from controlplane.scheduler.plan import Candidate
 from controlplane.scheduler.preemption import DisruptionBudgets, Occupant, Preemption, PreemptionSearch
 from controlplane.scheduler.preemptor import Preemptor
 from controlplane.scheduler.table import NodeTable, PodFacts
+from tests.fakes.api import FakeApi
+from tests.fakes.iterations import run_iterations
+from tests.fakes.races import before_next_call
 from tests.fakes.world import World, world
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.workload_rig import fleet
 from tests.unit.scheduler.objects import node, pod, table
 
@@ -553,3 +559,77 @@ async def test_a_pod_of_the_same_priority_is_no_victim_although_its_eviction_wou
         w.api.put(apart(pod("urgent", cpu="1", priority=10), "equal"))
         await w.settle()
         assert not going(w)
+
+
+class Contest:
+    """The pod ``urgent`` waits for the node n0, which the pod ``low`` fills."""
+
+    def __init__(self, *, is_bound: bool = True) -> None:
+        self.api = FakeApi()
+        low = self.api.put(running("low", "n0" if is_bound else "", "4"))
+        low.spec.nodeName = "n0"
+        self.table = table(node("n0"), pods=(low,))
+        self.urgent = Candidate.of(self.api.put(pod("urgent", cpu="4", priority=10)))
+        self.waiting = {self.urgent.facts.uid: self.urgent}
+
+    def preemptor(self, env: Environment) -> Preemptor:
+        return Preemptor(
+            env.client, env.caches, self.table, pending=self.waiting.get, retry=lambda: None, events=env.events,
+            clock=env.clock, rand=env.rand, name="test",
+        )  # fmt: skip
+
+    async def preempt(self) -> Preemptor:
+        preemptor = await with_frozen_caches(self.api, self.preemptor)
+        term = asyncio.create_task(preemptor.run())
+        await asyncio.sleep(0)
+        preemptor.want(self.urgent)
+        await run_iterations(100)
+        assert term.cancel()
+        await asyncio.wait([term])
+        return preemptor
+
+    async def stop_waiting(self) -> None:
+        self.waiting.clear()
+
+    def has_evicted(self) -> bool:
+        return ("delete", "Pod", "default/low") in self.api.writes
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_bound", [False, True])
+async def test_a_pod_is_no_victim_while_it_is_only_assumed_to_be_on_the_node(is_bound: bool) -> None:
+    contest = Contest(is_bound=is_bound)
+    await contest.preempt()
+    assert contest.has_evicted() == is_bound
+
+
+@pytest.mark.quick
+async def test_no_pod_is_evicted_before_the_nomination_is_stored() -> None:
+    contest = Contest()
+    contest.api.fail_next("update_status", UnavailableError(Code.UNAVAILABLE, "no leader"))
+    await contest.preempt()
+    assert not contest.has_evicted()
+
+
+@pytest.mark.quick
+async def test_no_pod_is_evicted_for_a_pod_that_stops_waiting_during_its_nomination(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    contest = Contest()
+    before_next_call(monkeypatch, FakeApi, "update_status", contest.stop_waiting)
+    await contest.preempt()
+    assert not contest.has_evicted()
+
+
+@pytest.mark.quick
+async def test_no_room_is_made_or_kept_for_a_pod_that_stops_waiting_during_the_search(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    contest = Contest()
+
+    class InterruptedSearch(CooperativeLoop):
+        give = contest.stop_waiting
+
+    monkeypatch.setattr("controlplane.scheduler.preemptor.CooperativeLoop", InterruptedSearch)
+    preemptor = await contest.preempt()
+    assert (contest.has_evicted(), preemptor.keeps_room_on("n0")) == (False, False)

@@ -11,12 +11,15 @@ from controlplane.api.metrics import DECODE_ERRORS
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored import storage
+from controlplane.api.stored.objects import ObjectStore
 from controlplane.api.stored.unreadable import _log_unreadable
+from controlplane.api.writes import Writes
 from controlplane.kube.errors import ConflictError, InvalidError, NotFoundError, UnreadableError
 from controlplane.kube.users import Attributes
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
+from tests.fakes.races import before_next_call
 from tests.unit.api.server_watch_support import watch
 from tests.unit.api.session_rig import running
 from tests.unit.api.support import Cluster, config_map, pod
@@ -193,3 +196,16 @@ async def test_stored_invalid_utf_8_is_kept_only_in_fields_where_the_api_once_ac
     kept = await cluster.get("pods", "env")
     kept.status.phase = "Running"
     assert (await cluster.update_status(kept)).status.phase == "Running"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("owner", "method"), [(Writes, "remove_unreadable"), (ObjectStore, "commit")])
+async def test_a_value_that_is_repaired_during_its_removal_stays(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, owner: type, method: str
+) -> None:
+    repaired, _ = storage.encode(MAPS, config_map("odd"))
+    await cluster.put_raw(ODD, b"hello")
+    before_next_call(monkeypatch, owner, method, lambda: cluster.put_raw(ODD, repaired))
+    with pytest.raises(ConflictError):
+        await cluster.delete("configmaps", "odd")
+    assert await cluster.exists("configmaps", "odd")

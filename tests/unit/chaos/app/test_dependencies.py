@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -11,6 +14,7 @@ import pytest
 from chaos.app import dependencies
 from chaos.app.plan import Conditions, PlannedTrial, experiment_of
 from chaos.causes import AppResult
+from chaos.cluster.observe import ObservedPod
 from chaos.cluster.target import Target, TargetUrl, WorkloadName
 from chaos.faults.dependency import liveness_wait_s
 from chaos.faults.services import why_not_proxied
@@ -20,6 +24,7 @@ from chaos.report.dependencies import dependency_text, graph_lines, graph_pictur
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from tests.fakes.api import FakeApi
 from tests.unit.chaos.fakes import JumpingClock
+from tests.unit.chaos.faults.rig import cluster
 
 WEB, API = "shop/deployment/web", "shop/deployment/api"
 SOUND = Dependency(API, "shop/db", tried=True, hit=True, failing_urls=["/"], timeout_s=1, calls_per_s=20)
@@ -103,3 +108,23 @@ async def test_a_service_without_a_call_is_named_unless_users_call_it(monkeypatc
         Dependency(WEB, "default/db", [])
     ]
     assert notes[0].startswith("No call was seen to the Services default/mail. ")
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("workload", "restarts", "owner", "is_deleted"),
+    [(WEB, 1, "ReplicaSet", True), (API, 1, "ReplicaSet", False), (WEB, 0, "ReplicaSet", False), (WEB, 1, "", False)],
+)
+async def test_only_restarted_pods_of_the_trial_that_a_controller_creates_again_are_replaced(
+    tmp_path: Path, workload: str, restarts: int, owner: str, is_deleted: bool
+) -> None:
+    api = FakeApi()
+    pod = Pod(metadata={"name": "a", "namespace": "shop", "uid": "a", "labels": {"pod-template-hash": "1"}})
+    if owner:
+        pod.metadata.ownerReferences.add(apiVersion="apps/v1", kind=owner, name="web-1", uid="set", controller=True)
+    api.put(pod)
+    on, _ = cluster(tmp_path, client=api)
+    seen = ObservedPod("a", "a", "node-1", restarts, True, False, workload=workload)
+    on.pods = SimpleNamespace(views=lambda: [seen], until=lambda *_: asyncio.sleep(0))
+    await dependencies.replace_restarted(on, [WEB])
+    assert (api.all(Pod) == []) == is_deleted

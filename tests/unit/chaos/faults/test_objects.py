@@ -16,10 +16,13 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.cluster.undo import DeviationError, FaultError, Injection
 from chaos.faults import fault_named, members
+from chaos.faults.objects import ADDED_TO
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.qd.local_cluster.faults.damage import SNAPSHOT_DIR, SNAPSHOT_SUFFIX
+from tests.fakes import api as real_api
 from tests.unit.chaos.fakes import NoSleepClock
 from tests.unit.chaos.faults.objects_support import FakeApi, rig
 from tests.unit.chaos.faults.rig import PODS, cluster
@@ -244,3 +247,36 @@ async def test_a_pod_that_joins_runs_where_the_workload_does(tmp_path: Path) -> 
     fault = fault_named("pod-add")
     await fault.inject(on, fault.plan(on, (), {"name": PODS[0].name}, RAND))
     assert [one.image for one in created[0].spec.containers] == ["localhost/busybox:1"] * 2
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_added", [False, True])
+async def test_the_undo_of_an_added_pod_deletes_no_other_pod_of_that_name(tmp_path: Path, is_added: bool) -> None:
+    api = real_api.FakeApi()
+    on, _ = cluster(tmp_path, client=api, wanted=6)
+    injection = fault_named("pod-add").plan(on, (), {"name": "a"}, RAND)
+    workload = injection.args["workload"]
+    annotations = {ADDED_TO: workload} if is_added else {}
+    api.put(Pod(metadata={"name": "a", "namespace": workload.partition("/")[0], "annotations": annotations}))
+    await undo(on, injection)
+    assert (api.all(Pod) == []) == is_added
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("name", ["tear", "flip"])
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_the_undo_of_a_damaged_snapshot_does_not_overwrite_its_successor(
+    tmp_path: Path, name: str, is_replaced: bool
+) -> None:
+    on, local = cluster(tmp_path)
+    snapshot = local.replica_dir("r1") / SNAPSHOT_DIR / f"1{SNAPSHOT_SUFFIX}"
+    snapshot.parent.mkdir(parents=True)
+    (tmp_path / "chaos").mkdir(exist_ok=True)
+    snapshot.write_bytes(b"aaaa")
+    injection = fault_named(name).plan(on, ["r1"], {"where": "snapshot"}, RAND)
+    await fault_named(name).inject(on, injection)
+    if is_replaced:
+        snapshot.rename(tmp_path / "damaged")
+        snapshot.write_bytes(b"bbbb")
+    await undo(on, injection)
+    assert snapshot.read_bytes() == (b"bbbb" if is_replaced else b"aaaa")

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from chaos.history import Header, History, Mark, NodeSeen, Op
+from chaos.judge.control import against_control
 from chaos.judge.findings import Verdict
 from chaos.judge.urls import NEW, SLOW
 from chaos.judge.verdict import judge_history
@@ -83,3 +84,15 @@ def test_timeouts_are_doubted_while_a_node_without_a_fault_stalls(node: str, err
     run = Run().workload("web", "m1", "m2").trial("unplug", "m1").mark(-1, "control-began").fail(1, 5, error)
     run.history.nodes += [NodeSeen(11 * 10**9, node, since_ns=10 * 10**9), NodeSeen(16 * 10**9, node, heard=True)]
     assert run.result().verdict is verdict
+
+
+@pytest.mark.quick
+def test_failures_in_an_outage_are_not_excused_however_frequent_they_are_in_the_control() -> None:
+    history = History(Header("run", "/chaos/", "", []))
+    outage = range(1_001, 1_006)
+    for n in range(1_100):
+        error, at_ns = STATUS * (n % 7 == 0 or n in outage), n * 10**7
+        outcome = "fail" if error else "ok"
+        history.ops.append(Op(n, "p", "http", "", "http://a/", at_ns, at_ns + 1, outcome, error=error, part=NEW))
+    history.marks += [Mark("run", 1, "control-began", 0, {}), Mark("run", 1, "control-ended", 9 * 10**9, {})]
+    assert [op.id for op in against_control(history) if op.outcome != "ok"] == [*outage]

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.errors import Code
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ConflictError, FencedError
+from controlplane.controllers.nodes.kubelet_lifecycle import KubeletLifecycle
 from controlplane.controllers.nodes.kubelet_lifecycle_decide import wanted_status
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import pod_is_ready
@@ -14,7 +18,11 @@ from controlplane.kube.pod_mobility import lost_mark
 from controlplane.kube.tolerations import patient_toleration_s
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import OpenSession, SessionReport
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
+from tests.fakes.api import FakeApi
+from tests.unit.controllers import objects
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.nodes.node_leases_support import FENCE, LEASE, NAMESPACE, leader
 from tests.waiting import settle
 
@@ -256,3 +264,39 @@ def test_a_node_that_never_posts_its_status_is_unknown_after_a_minute() -> None:
     status = wanted_status(Node(), silent_s=61, wall_ms=0)
     assert status is not None
     assert {condition.status for condition in status.conditions} == {"Unknown"}
+
+
+@pytest.mark.quick
+async def test_a_kubelet_that_posts_its_status_stays_ready_without_renewing_its_lease() -> None:
+    async with leader("k1") as c:
+        c.kubelets.clear()
+        await c.live(35)
+        await c.post("k1", "True")
+        await c.live(35)
+        assert await c.state("k1") == ("True", "Mine", [])
+
+
+@pytest.mark.quick
+async def test_only_one_of_two_failed_kubelets_gets_the_taint_that_evicts_at_once() -> None:
+    async with leader("k1", "k2", "k3", "k4") as c:
+        await c.live(5)
+        await c.post("k1", "False")
+        await c.post("k2", "False")
+        await settle(300)
+        await c.rig.pass_time(1, 0.5)
+        taints = [taint for name in ("k1", "k2") for taint in (await c.state(name))[2]]
+        assert taints.count("not-ready:NoExecute") == 1
+
+
+@pytest.mark.quick
+async def test_a_node_with_a_connected_agent_needs_no_lease() -> None:
+    api, table = FakeApi(), SessionTable()
+    for name in ("agent", "kubelet"):
+        api.put(objects.node(name))
+    now_s = api.clock.monotonic()
+    sessions = [OpenSession(node_name="agent", boot_id="1")]
+    table.report(SessionReport(replica="r1", replica_boot_id="1", sequence=1, sessions=sessions), now_s)
+    no_leases = SimpleNamespace(observed=(now_s, now_s + 100), of=lambda _name: None)
+    controller = await with_frozen_caches(api, lambda env: KubeletLifecycle(env, table, no_leases))
+    await controller.reconcile("nodes")
+    assert api.writes == [("update_status", "Node", "kubelet")]

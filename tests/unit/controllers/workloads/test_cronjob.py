@@ -9,9 +9,14 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
-from controlplane.controllers.workloads.cronjob_decide import surplus
+from controlplane.controllers.workloads.cronjob import CronJobController
+from controlplane.controllers.workloads.cronjob_decide import new_job, surplus
+from controlplane.kube.cron import parse
+from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
+from tests.fakes.api import FakeApi
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
 pytestmark = pytest.mark.usefixtures("managers_client")
@@ -173,3 +178,23 @@ def test_only_finished_jobs_that_stay_count_for_the_history_limit(limit: int, de
     jobs.append(Job(metadata={"name": "running"}))
     cron_job = CronJob(spec={"successfulJobsHistoryLimit": limit})
     assert [job.metadata.name for job in surplus(cron_job, jobs)] == deleted
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("policy", "age_s", "is_deleted"), [("Replace", 60, True), ("Allow", 60, False), ("Replace", 0, False)]
+)
+async def test_only_the_policy_replace_deletes_a_running_job_and_only_one_of_an_earlier_start(
+    policy: str, age_s: int, is_deleted: bool
+) -> None:
+    api = FakeApi()
+    due_s = api.clock.wall_ms() // 60_000 * 60
+    metadata = {"name": "tick", "namespace": "default", "uid": "tick", "creationTimestamp": {"seconds": due_s - 90}}
+    cron_job = CronJob(metadata=metadata, spec={"schedule": "* * * * *", "concurrencyPolicy": policy})
+    template = cron_job.spec.jobTemplate.spec.template.spec
+    template.restartPolicy = "Never"
+    template.containers.add(name="main", image="host")
+    for one in (cron_job, new_job(cron_job, parse("* * * * *"), due_s - age_s)):
+        api.put(as_unstructured(one, "batch/v1"))
+    await (await with_frozen_caches(api, CronJobController)).reconcile("default/tick")
+    assert any(verb == "delete" for verb, _, _ in api.writes) == is_deleted

@@ -24,8 +24,8 @@ def pod(suffix: str, node: str, *, age_s: int = 100, revision: str = "new", phas
 
 
 async def deleted(*pods: Pod, strategy: object = None, taints: object = None) -> list[str]:
-    """The pods that the next step deletes in a cluster with the nodes a and b."""
-    nodes = [Node(metadata={"name": name}, spec={"taints": taints}) for name in "ab"]
+    """The pods that the next step deletes in a cluster with the nodes a and b. Only a has the taints."""
+    nodes = [Node(metadata={"name": "a"}, spec={"taints": taints}), Node(metadata={"name": "b"})]
     owner = DaemonSet(metadata=SET.metadata, spec={"updateStrategy": strategy})
     parts = decide(owner, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
     return [one.metadata.name for one in (await run_cooperatively(parts, ManualClock())).delete]
@@ -99,3 +99,13 @@ async def test_an_old_pod_stays_until_the_strategy_allows_its_deletion(
 @pytest.mark.parametrize(("effect", "expected"), [("NoSchedule", []), ("NoExecute", ["log-1"])])
 async def test_only_a_taint_that_evicts_deletes_a_running_pod(effect: str, expected: list[str]) -> None:
     assert await deleted(pod("1", "a"), taints=[{"key": "mine", "effect": effect}]) == expected
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("phase", "expected"), [("Pending", []), ("Running", ["log-1"])])
+async def test_with_surge_an_old_pod_without_a_successor_stays_until_enough_others_are_available(
+    phase: str, expected: list[str]
+) -> None:
+    pods = pod("1", "a", revision="old"), pod("2", "b", phase=phase)
+    strategy, taints = {"rollingUpdate": {"maxSurge": {"intVal": 1}}}, [{"key": "mine", "effect": "NoSchedule"}]
+    assert await deleted(*pods, strategy=strategy, taints=taints) == expected

@@ -9,10 +9,11 @@ import pytest
 from controlplane.client.interface import InvalidError
 from controlplane.controllers.workloads.job import JobController
 from controlplane.controllers.workloads.job_count_decide import FINALIZER
-from controlplane.controllers.workloads.job_decide import expires_in_s
+from controlplane.controllers.workloads.job_decide import decide, expires_in_s
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from tests.unit.controllers import objects
 from tests.unit.controllers.workload_rig import fleet
 from tests.unit.controllers.workloads.job_support import JOB, RUNS_ON, depose_after_writes, template, true
 
@@ -308,3 +309,12 @@ def test_a_finished_job_expires_only_after_its_ttl() -> None:
     assert expires_in_s(job, 110) is None
     job.spec.ttlSecondsAfterFinished = 30
     assert expires_in_s(job, 110) == 20
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("seen", "is_deleted", "count"), [(True, False, 1), (False, False, 0), (True, True, 0)])
+def test_a_job_gives_up_no_pod_while_the_cache_is_behind_or_the_job_is_being_deleted(
+    seen: bool, is_deleted: bool, count: int
+) -> None:
+    job = Job(metadata={"deletionTimestamp": {"seconds": 1} if is_deleted else None}, spec={"suspend": True})
+    assert len(objects.whole(decide(job, [objects.pod("a")], 0, seen=seen)).give_up) == count

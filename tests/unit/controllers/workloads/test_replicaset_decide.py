@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from controlplane.base.clock import ManualClock
 from controlplane.controllers.expectations import EXPECTATION_TIMEOUT_S, Expectations
 from controlplane.controllers.workloads.lost_pods_decide import decide_lost_pods
+from controlplane.controllers.workloads.replicaset import ReplicaSetController
 from controlplane.controllers.workloads.replicaset_decide import (
     BURST_REPLICAS,
     claim_pods,
@@ -21,7 +22,10 @@ from controlplane.controllers.workloads.replicaset_decide import (
 )
 from controlplane.kube.pod_mobility import with_lost_mark
 from controlplane.kube.pod_moves import REPLACES
+from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from tests.fakes.api import FakeApi
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.objects import pod, replica_set, whole
 
 
@@ -181,3 +185,36 @@ def test_a_replacement_is_deleted_only_when_the_lost_pod_has_stayed_ready(ready_
 def test_a_replacement_stays_if_the_set_needs_it_for_another_lost_pod() -> None:
     lost = [with_lost_mark(one, "Silent", 0) for one in (pod("back"), pod("away", node="suspect"))]
     assert not decide_lost_pods(replica_set(2), [*lost, pod("new", created_s=1)], everywhere, lambda _: 100, 0).delete
+
+
+@pytest.mark.quick
+def test_no_pod_counts_as_a_replacement_unless_a_lost_pod_has_returned() -> None:
+    pods = [pod("old"), pod("new", created_s=1)]
+    assert not decide_lost_pods(replica_set(1), pods, everywhere, lambda _: 100, 0).delete
+
+
+def with_two_pods(owner: ReplicaSet) -> FakeApi:
+    api = FakeApi()
+    owner.status.observedGeneration = 1
+    for one in (owner, new_pod(owner, "a"), new_pod(owner, "b")):
+        api.put(one)
+    return api
+
+
+@pytest.mark.quick
+async def test_no_further_pod_is_deleted_until_the_cache_shows_the_last_deletion() -> None:
+    api = with_two_pods(replica_set(1))
+    controller = await with_frozen_caches(api, ReplicaSetController)
+    await controller.reconcile("default/rs")
+    await controller.reconcile("default/rs")
+    assert [verb for verb, kind, _ in api.writes if kind == "Pod"] == ["delete"]
+
+
+@pytest.mark.quick
+async def test_a_set_that_is_being_deleted_leaves_its_pods_to_the_garbage_collector() -> None:
+    deleted = replica_set(1)
+    deleted.metadata.deletionTimestamp.seconds = 1
+    deleted.metadata.finalizers.append("orphan")
+    api = with_two_pods(deleted)
+    await (await with_frozen_caches(api, ReplicaSetController)).reconcile("default/rs")
+    assert names(api.all(Pod)) == ["a", "b"]

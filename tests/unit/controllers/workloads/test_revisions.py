@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from controlplane.api.registry import built_in
 from controlplane.api.stored import storage, versions
+from controlplane.controllers.ownership import controller_reference
+from controlplane.controllers.workloads.revisions import HASH_LABEL, Revisions
 from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_stored
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.etcd.kv_pb2 import KeyValue
@@ -13,6 +17,8 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest.negotiation import WHOLE
 from controlplane.rest.tables import ObjectTexts
+from tests.fakes.api import FakeApi
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.workload_rig import fleet
 from tests.unit.controllers.workloads.daemonset_support import SET
 
@@ -55,3 +61,22 @@ async def test_a_revision_of_an_earlier_release_is_rewritten_and_its_pods_stay()
         (revision,) = (await f.client.list(REVISION)).items
         assert DATA in to_stored(revision, "apps/v1")
         assert (await f.pods()).keys() == pods
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("live", "limit", "kept"),
+    [([], 1, ["r3"]), (["r1"], 0, ["r1"]), (["hash-1"], 0, ["r1"]), ([], -1, ["r1", "r2", "r3"])],
+)
+async def test_revisions_in_use_stay_and_a_negative_limit_keeps_all(
+    live: list[str], limit: int, kept: list[str]
+) -> None:
+    api, owner = FakeApi(), DaemonSet(metadata={"name": "log", "uid": "set"})
+    for number in (1, 2, 3):
+        metadata = {"name": f"r{number}", "namespace": "default", "labels": {HASH_LABEL: f"hash-{number}"}}
+        revision = Unstructured(api_version="apps/v1", kind="ControllerRevision", metadata=metadata)
+        revision.metadata.ownerReferences.append(controller_reference(owner))
+        set_fields(revision, {"revision": number})
+        api.put(revision)
+    await (await with_frozen_caches(api, Revisions)).trim(owner, live, limit)
+    assert [one.metadata.name for one in api.all(REVISION)] == kept

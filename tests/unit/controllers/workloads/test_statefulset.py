@@ -9,12 +9,18 @@ from typing import Any
 
 import pytest
 
+from controlplane.client.backup_objects import CLAIMS
 from controlplane.client.interface import InvalidError
+from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.workloads.revisions import HASH_LABEL, Revisions
+from controlplane.controllers.workloads.statefulset import StatefulSetController
 from controlplane.controllers.workloads.statefulset_decide import SetStep, decide
+from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolumeClaim, Pod
+from tests.fakes.api import FakeApi
 from tests.unit.controllers import objects
+from tests.unit.controllers.frozen_caches import with_frozen_caches
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
 pytestmark = pytest.mark.usefixtures("managers_client")
@@ -335,3 +341,38 @@ def test_a_step_deletes_only_the_pods_that_the_policies_allow(
 def test_a_set_that_is_being_deleted_leaves_its_pods_to_the_garbage_collector() -> None:
     stateful_set = StatefulSet(metadata={"name": "db", "deletionTimestamp": {"seconds": 1}})
     assert deleted_ordinals(stateful_set, "new") == []
+
+
+def scaled_to_zero() -> FakeApi:
+    """A set that still has the pod db-0. That pod owns its claim, as the set's earlier retention policy demanded."""
+    spec = {"replicas": 0, "selector": {"matchLabels": {"app": "web"}}, "template": objects.replica_set().spec.template}
+    stateful_set = StatefulSet(metadata={"name": "db", "namespace": "default", "uid": "set"}, spec=spec)
+    stateful_set.spec.volumeClaimTemplates.add().metadata.name = "data"
+    pod = objects.pod("db-0")
+    pod.metadata.ownerReferences.append(controller_reference(stateful_set))
+    claim = PersistentVolumeClaim(metadata={"name": "data-db-0", "namespace": "default"})
+    claim.spec.accessModes.append("ReadWriteOnce")
+    claim.spec.resources.requests["storage"].string = "1Mi"
+    claim.metadata.ownerReferences.append(controller_reference(pod))
+    api = FakeApi()
+    for one in (as_unstructured(stateful_set, "apps/v1"), as_unstructured(claim, "v1"), pod):
+        api.put(one)
+    return api
+
+
+@pytest.mark.quick
+async def test_a_retained_claim_loses_its_owner_before_that_pod_is_deleted() -> None:
+    api = scaled_to_zero()
+    await (await with_frozen_caches(api, StatefulSetController)).reconcile("default/db")
+    assert not api.all(CLAIMS)[0].metadata.ownerReferences
+    assert [kind for _, kind, _ in api.writes if kind.startswith("P")] == ["PersistentVolumeClaim", "Pod"]
+
+
+@pytest.mark.quick
+async def test_no_pod_or_claim_is_changed_until_the_cache_shows_the_last_deletion() -> None:
+    api = scaled_to_zero()
+    controller = await with_frozen_caches(api, StatefulSetController)
+    await controller.reconcile("default/db")
+    api.writes.clear()
+    await controller.reconcile("default/db")
+    assert not {kind for _, kind, _ in api.writes} & {"PersistentVolumeClaim", "Pod"}

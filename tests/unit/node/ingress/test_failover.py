@@ -6,8 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
+from multidict import CIMultiDict
 
-from node.ingress.connections import reset_on_close
+from node.ingress.connections import BackendConnection, ConnectionPool, reset_on_close
+from node.ingress.exchange import Exchange
+from tests.fakes.hanging import in_virtual_time, never
 from tests.unit.node.ingress.served import Pod, Site, read_head
 from tests.unit.node.ingress.support import IP
 
@@ -128,3 +132,21 @@ async def test_streams_outlive_their_endpoint_and_silence_but_not_death(site: Si
     with pytest.raises(ConnectionResetError):
         await reader.read()
     writer.close()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("step", "limit_s"), [("connect", 2), ("send", 60)])
+def test_an_exchange_with_a_hung_endpoint_ends_at_its_time_limit(
+    monkeypatch: pytest.MonkeyPatch, step: str, limit_s: int
+) -> None:
+    async def waited_s() -> float:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        exchange = Exchange(make_mocked_request("GET", "/"), CIMultiDict(), (IP, 1), 60, print)
+        with pytest.raises(TimeoutError):
+            await exchange.run(ConnectionPool(), connect_s=2, may_reuse=False)
+        return loop.time() - began_s
+
+    monkeypatch.setattr(BackendConnection, "connect", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(BackendConnection, step, never)
+    assert in_virtual_time(waited_s()) == limit_s

@@ -11,6 +11,7 @@ from controlplane.kube.ingresses import INGRESSES
 from node.ingress import metrics_link
 from node.ingress.metrics import IngressMetrics
 from node.ingress.metrics_link import MetricsLink, answer_agent
+from tests.fakes.iterations import run_iterations
 from tests.unit.node.ingress.served import Site
 from tests.unit.node.ingress.support import rule
 from tests.unit.node.stats.support import repeat, values
@@ -108,3 +109,14 @@ async def test_a_hung_or_ended_server_does_not_block_the_scrape(monkeypatch: pyt
     link.theirs.close()
     await repeat(link.text, until=lambda text: text is None)
     await link.close()
+
+
+@pytest.mark.quick
+async def test_a_scrape_does_not_wait_for_a_server_that_never_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics_link, "WAIT_S", 0.0)
+    link = MetricsLink(ManualClock())
+    scrape = asyncio.create_task(link.text())
+    await run_iterations(10)
+    has_ended = scrape.done()
+    await link.close()
+    assert (has_ended, await scrape) == (True, None)

@@ -318,3 +318,23 @@ def test_the_clock_check_waits_only_briefly_for_a_silent_replica(
     role = MachineRole(tmp_path, replicas=["127.0.0.1:1"])
     assert not clock.wall_clock(role, host(tmp_path, outputs={"timedatectl": "yes\n"})).defects
     assert 0 < limits_s[0] <= 10
+
+
+@pytest.mark.quick
+def test_the_delay_of_an_answer_does_not_count_as_a_difference_of_the_clocks(tmp_path: Path) -> None:
+    ours = ManualClock(wall_ms=SystemClock().wall_ms())
+
+    class Slow(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            ours.advance(20)
+            self.send_response_only(200)
+            self.send_header("Date", self.date_time_string(ours.wall_ms() // 1000))
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Slow) as replica:
+        serving = threading.Thread(target=replica.handle_request)
+        serving.start()
+        role = MachineRole(tmp_path, replicas=[f"127.0.0.1:{replica.server_port - 1}"])
+        report = clock.wall_clock(role, host(tmp_path, outputs={"timedatectl": "yes\n"}), ours)
+        serving.join()
+    assert not report.defects

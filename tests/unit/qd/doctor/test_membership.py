@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import socket
 
 import pytest
 
@@ -13,14 +14,13 @@ from controlplane.base.security.revocations import Revocations
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.qd.doctor.check import Host
 from controlplane.qd.doctor.checkup import check_up, role_of_machine
+from controlplane.qd.doctor.membership import membership
 from controlplane.qd.machine.join_server import JoinServer
 from controlplane.qd.machine.removed import delete_keys
 from controlplane.qd.machine.revoking import names_of_machine
 from controlplane.qd.machine.rotation import Rotation, RotationStep, follow_rotation
 from controlplane.qd.machine.settings import PORT, MachineSettings, pki_of
 from tests.unit.qd.machine.joining_support import FIRST, SECOND, Cluster
-
-pytestmark = pytest.mark.slow
 
 TRUST, SIGN, RETIRE = RotationStep
 
@@ -95,3 +95,16 @@ def test_without_an_answer_only_a_recorded_removal_counts(tmp_path):
     assert check(tmp_path)["membership"].note.startswith("unknown")
     delete_keys(tmp_path / "m2")
     assert_locked_out(check(tmp_path), "removed")
+
+
+@pytest.mark.quick
+def test_a_join_server_that_never_answers_leaves_the_membership_unknown(tmp_path, monkeypatch):
+    limits_s = []
+
+    def connect(_address, timeout_s, *_):
+        limits_s.append(timeout_s)
+        raise TimeoutError
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    report = membership(role_of_machine(tmp_path / "m2", {}), Host(is_root=True, files=tmp_path, run=lambda *_: ""))
+    assert (report.is_checked, limits_s) == (False, [60.0])

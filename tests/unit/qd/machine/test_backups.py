@@ -112,6 +112,7 @@ async def test_a_restore_can_replace_a_stolen_authority(old: Path, tmp_path: Pat
     assert pki_of(tmp_path / "n1").ca.read_bytes() != pki_of(old).ca.read_bytes()
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("state")
 async def test_a_new_authority_is_refused_in_a_folder_that_has_the_old_one(old: Path) -> None:
     """Regression: the restore said that machines need new certificates, and kept the stolen authority."""

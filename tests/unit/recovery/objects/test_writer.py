@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from controlplane.api.codec import to_dict
+from controlplane.base.clock import ManualClock
 from controlplane.client import ApiError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, StatefulSet
@@ -143,3 +144,19 @@ def test_a_restore_fails_if_an_object_is_not_bound_to_its_volume_in_time() -> No
     step.volume = "retained"
     (failure,) = write(rig, step)
     assert "not bound to the volume retained" in failure
+
+
+@pytest.mark.quick
+def test_a_dependent_loses_its_reference_before_its_owner_is_replaced() -> None:
+    """Otherwise the garbage collector would delete the dependent."""
+    rig = Rig()
+    owner = step_for("replace", rig.put(PRESENT).metadata.uid)
+    saved = ConfigMap(metadata={"name": "dependent", "namespace": "default"})
+    reference = saved.metadata.ownerReferences.add(apiVersion="v1", kind="ConfigMap", name="one", uid=owner.live_uid)
+    rig.do(rig.client().create(saved))
+    which = ObjectId("ConfigMap", "default", "dependent")
+    dependent = ObjectStep(which, info_of(ConfigMap), saved, "keep", owners={owner.which: reference})
+    plan = ObjectPlan([owner, dependent], uids={owner.which: owner.live_uid})
+    rig.do(PlanWriter(rig.client(), plan, ManualClock(), print, print).write([owner]))
+    assert rig.get(ConfigMap, "one").metadata.HasField("deletionTimestamp")
+    assert not rig.get(ConfigMap, "dependent").metadata.ownerReferences

@@ -15,6 +15,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.files import memory_links
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
@@ -33,8 +34,9 @@ from node.runtime.base import (
     SandboxConfig,
 )
 from node.runtime.cri import runtime as runtime_module
+from node.runtime.cri.client import CALL_S, CriClient
 from node.runtime.cri.image_volumes import has_image_volumes
-from node.runtime.cri.images import to_remove
+from node.runtime.cri.images import Images, to_remove
 from node.runtime.cri.leftovers import is_in_group_of, is_shim_of
 from node.runtime.cri.runtime import CriRuntime
 from tests.unit.node.runtime.cri.fake_cri import FakeCri
@@ -567,6 +569,7 @@ async def test_a_pod_that_cannot_be_removed_keeps_no_other_from_going(
     await as_time_passes(clock, lambda: not layout.pod("uid-a").exists())
 
 
+@pytest.mark.quick
 async def test_a_container_that_started_though_nobody_heard_of_it_is_stopped(start: Start, fake: FakeCri) -> None:
     """Regression: a pod that was stopped while its container started was reported as ended, and the container ran
     on."""
@@ -813,3 +816,64 @@ async def test_a_sandbox_is_not_removed_for_another_pod_or_by_another_agent(
     await other.remove_pod_sandbox("uid-a")
     await other.close()
     assert len(fake.sandboxes) == 1
+
+
+@pytest.fixture
+async def client(fake: FakeCri) -> AsyncIterator[CriClient]:
+    made = CriClient(fake.address)
+    yield made
+    await made.close()
+
+
+@pytest.mark.quick
+async def test_each_call_has_a_time_limit(client: CriClient) -> None:
+    async def limit_of(_request: object, **options: float) -> float:
+        return options["timeout"]
+
+    assert await client.call(limit_of, None) == CALL_S
+    assert await client.call(limit_of, None, timeout_s=7) == 7
+
+
+@pytest.mark.quick
+async def test_a_full_disk_costs_no_image_of_a_container(
+    client: CriClient, fake: FakeCri, clock: ManualClock, layout: Layout
+) -> None:
+    fake.images = {name: cri.Image(id=name) for name in ("used", "unused")}
+    fake.containers["a"] = cri.ContainerStatus(id="a", image_ref="used")
+    images = Images(client, clock, layout)
+    await images.collect(100, 5)
+    clock.advance(200)
+    await images.collect(100, 5)
+    assert [*fake.images] == ["used"]
+
+
+@pytest.mark.quick
+async def test_an_image_stays_if_pods_begin_to_need_it_while_another_is_removed(
+    client: CriClient, fake: FakeCri, clock: ManualClock, layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.images = {name: cri.Image(id=name, repo_tags=[name]) for name in ("example.com/old:1", IMAGE)}
+    images, remove = Images(client, clock, layout), client.images.RemoveImage
+
+    async def remove_and_need(request: cri.RemoveImageRequest, **options: float) -> Any:
+        images.sandbox_image = IMAGE
+        return await remove(request, **options)
+
+    monkeypatch.setattr(client.images, "RemoveImage", remove_and_need)
+    await images.collect(100, 5)
+    clock.advance(200)
+    await images.collect(100, 5)
+    assert [*fake.images] == [IMAGE]
+
+
+@pytest.mark.quick
+async def test_the_volumes_in_memory_are_removed_with_their_pod(
+    start: Start, layout: Layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory_links, "_MEMORY", tmp_path)
+    runtime = await start()
+    await make_room(runtime, a_pod())
+    layout.volumes("uid-a").mkdir(parents=True, exist_ok=True)
+    memory_links.link_to_memory(link := layout.volumes("uid-a") / "secret")
+    memory = link.readlink()
+    await runtime.remove_pod_sandbox("uid-a")
+    assert not memory.exists()

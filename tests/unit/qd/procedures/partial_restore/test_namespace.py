@@ -5,14 +5,35 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import yaml
 
+from controlplane.client import backup_objects
+from controlplane.kube import backups
+from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Service
 from controlplane.qd.cli.snapshot import restore
+from controlplane.qd.procedures.partial_restore import from_backups
 from controlplane.qd.procedures.partial_restore.undoable import confirm_replacements
 from controlplane.recovery.objects.plan import ObjectPlan
+from controlplane.recovery.objects.undo import UndoRecord, save_record
 from tests.unit.qd.cli.rig import Rig, save
 
 NAMESPACES = ("default", "shop")
+BOUND_CLAIM = f"""
+apiVersion: v1
+kind: PersistentVolume
+metadata: {{name: v}}
+spec:
+  accessModes: [ReadWriteOnce]
+  capacity: {{storage: 1Mi}}
+  claimRef: {{namespace: default, name: data}}
+  csi: {{driver: {LOCAL_PROVISIONER}, volumeHandle: v}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {{name: data, namespace: default}}
+spec: {{accessModes: [ReadWriteOnce], volumeName: v, resources: {{requests: {{storage: 1Mi}}}}}}
+"""
 
 
 @pytest.fixture
@@ -142,3 +163,40 @@ def test_an_undo_removes_nothing_in_a_dry_run_or_without_confirmation(
     rig.ok("-n", "shop", "snapshot", "restore", file, "--yes")
     assert "undoing" in rig.run("backup", "undo", "-n", "shop", *more, stdin="n\n").stdout
     assert restored(rig) == ["shop"]
+
+
+def add_claim(rig: Rig) -> None:
+    """Create the claim ``data`` with the local volume ``v``, and enable backups."""
+    for manifest in yaml.safe_load_all(BOUND_CLAIM):
+        rig.do(rig.client().apply(manifest))
+    rig.do(rig.client().create(ConfigMap(metadata={"name": backups.NAME, "namespace": backups.NAMESPACE})))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("more", "is_ordered"), [((), False), (("--dry-run", "--yes"), False), (("--yes",), True)])
+def test_the_files_of_a_claim_are_not_replaced_in_a_dry_run_or_without_confirmation(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, more: tuple[str, ...], is_ordered: bool
+) -> None:
+    async def at_once(*_: object) -> None:
+        """No controller carries out the order."""
+
+    async def one_backup(*_: object) -> list[backups.VolumeBackup]:
+        return [backups.VolumeBackup(volume="v", claim="default/data", handle="v", snapshot="abc", time_ms=1_000)]
+
+    monkeypatch.setattr(backup_objects, "list_records", one_backup)
+    monkeypatch.setattr(from_backups, "wait_until_detached", at_once)
+    monkeypatch.setattr(from_backups, "follow_orders", at_once)
+    add_claim(rig)
+    result = rig.run("backup", "restore", "--claim", "data", *more, stdin="n\n")
+    assert "replace the files of claim default/data" in result.stdout
+    (volume,) = rig.do(backup_objects.list_local_volumes(rig.client()))
+    assert (backups.order_of(volume) is not None) == is_ordered
+
+
+@pytest.mark.quick
+def test_a_restore_cannot_be_undone_while_it_replaces_the_files_of_a_claim(rig: Rig) -> None:
+    add_claim(rig)
+    rig.do(save_record(rig.client(), UndoRecord("r1", "default", has_volumes=True), ObjectPlan()))
+    (volume,) = rig.do(backup_objects.list_local_volumes(rig.client()))
+    rig.do(backup_objects.give_order(rig.client(), volume, backups.RestoreOrder("r1")))
+    assert "default/data is still being restored" in rig.run("backup", "undo", "-n", "default", "--yes").stderr

@@ -12,6 +12,7 @@ from controlplane.qd.cli_common.common import CliSettings, CommandError
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.replaced import keep_data
 from controlplane.qd.local_cluster.restore import restore_replicas
+from controlplane.qd.procedures.whole_restore import local
 from controlplane.qd.procedures.whole_restore.way_back import state_saved
 from tests.unit.qd.cli.commands import qd
 
@@ -101,3 +102,14 @@ async def test_no_restore_begins_if_the_present_state_cannot_be_saved(tmp_path: 
     with pytest.raises(CommandError, match="nothing was changed"):
         async with state_saved(CliSettings(folder=tmp_path), None, force=False):
             pytest.fail("the restore has begun")
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("more", [(), ("--dry-run", "--yes")])
+def test_no_data_is_replaced_in_a_dry_run_or_without_confirmation(
+    snapshot_file: Path, present_file: Path, monkeypatch: pytest.MonkeyPatch, more: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr(local, "restore_replicas", lambda *_, **__: pytest.fail("the data is being replaced"))
+    result = qd("snapshot", "restore", str(snapshot_file), "--force", *more, stdin="n\n")
+    assert present_file.exists()
+    assert "the data of 1 control-plane replicas" in result.output
