@@ -153,11 +153,19 @@ async def test_restore_is_confirmed_under_writes_beside_a_replica_that_reports_o
     assert (restored.replicas, restored.behind) == (["r1", "r2", "r3"], [])
 
 
+@pytest.mark.quick
 async def test_restore_is_not_confirmed_if_a_replica_has_another_state_hash(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
-    monkeypatch.setattr(Store, "state_hash", lambda store, revision=0: "bb" if store is cluster.stores[2] else "aa")
+    clock = JumpingClock()
+    repaired_s = clock.monotonic() + 10  # long after the time limit
+
+    def state_hash(store: Store, revision: int = 0) -> str:
+        return "bb" if store is cluster.stores[2] and clock.monotonic() < repaired_s else "aa"
+
+    monkeypatch.setattr(restore, "SystemClock", lambda: clock)
+    monkeypatch.setattr(Store, "state_hash", state_hash)
     with pytest.raises(UnavailableError, match="the replicas do not report the same state"):
         await restore_live(plan, cluster.endpoints, credentials=None)
 
