@@ -47,6 +47,7 @@ def test_a_restore_from_a_file_says_that_backups_are_off(qd):
     lose_the_replica(qd)
     advice = f"`qd backup enable {qd.folder / 'backups'}`"
     assert advice in qd.ok(*RESTORE, "file.qdsnap").stderr
+    wait_until(lambda: advice in qd.run("status").stdout, 60)  # the controller of backups reports it
     status = qd.run("status", "--check")
     assert status.returncode == 1
     assert advice in status.stdout
@@ -76,7 +77,7 @@ def test_a_member_that_is_started_by_hand_continues_the_backups(qd):
     founding = ("--initial-cluster", cluster.spec.initial_cluster, "--cluster-token", cluster.spec.token)
     assert "backups continue" in qd.ok(*RESTORE, *LOCATION, *member, *founding).stderr
     cluster.start("r1")
-    wait_until(lambda: len(list(qd.folder.glob("backups/*-*/log"))) == 2, 60)
+    wait_until(lambda: len(list(qd.folder.glob("backups/*-*/snapshots"))) == 2, 60)
     wait_until(lambda: qd.run("status", "--check").returncode == 0, 60)
     assert_backups_continue(qd)
     assert not list(cluster.replica_dir("r1").glob("restored-from*"))
