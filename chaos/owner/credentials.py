@@ -16,6 +16,7 @@ from chaos.owner.rules import BINDING, CERTIFICATE, JOIN_TOKEN, MACHINE_CERTIFIC
 from chaos.owner.site import Site
 from chaos.owner.steps import REPLICAS, SPARE
 from controlplane.base.security import identity
+from controlplane.qd.machine.newcomer import JoinIntent
 from controlplane.qd.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.transport.tls import TlsFiles
 
@@ -65,7 +66,8 @@ class Credentials:
         who_am_i = partial(self._request, replica, "POST", _WHO_AM_I, json={})
         # The request asks for a role that the token lacks. So nobody joins, but the refusal shows a valid token.
         machine = {"name": SPARE, "address": self._site.machines.hosts.address(SPARE), "port": PORT, "node": True}
-        join = {**machine, "replica": self._victim not in REPLICAS, "token": self.join_token, "word": SPARE}
+        machine["replica"] = self._victim not in REPLICAS
+        join = {**machine, "token": self.join_token, "word": SPARE, "intent": JoinIntent.NEW}
         async for _ in self._site.attempts():
             before, _ = await who_am_i(_context(self._pki.admin))
             answers = {name: await who_am_i(tls) for name, tls in self._certificates.items()}
