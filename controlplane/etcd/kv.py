@@ -112,10 +112,6 @@ _LEASE_ID_MAX: Final = (1 << 63) - 1
 _VERSION_BYTES: Final = 512
 #: Handling one key of a lease takes as long as handling this many bytes of an object.
 _KEY_BYTES: Final = 64
-#: A long range lets the event loop run after this many bytes, and not after each step: a busy loop makes long pauses.
-_SCAN_BYTES_AT_ONCE: Final = 512 * 1024
-#: Looking at the keys of one step takes as long as copying this many bytes.
-_SCAN_STEP_BYTES: Final = 128 * 1024
 
 
 class _Terms(TypedDict):
@@ -847,17 +843,13 @@ def _branch_cost(ops: Iterable[e.RequestOp]) -> int:
 async def finish_scan(scan: Scan, header: e.ResponseHeader, rest: list[bytes] | None = None) -> e.RangeResponse:
     """Read a long range in steps, and close the scan. See :meth:`LocalKV.range` for ``rest``."""
     response = rpc_pb2.RangeResponse(header=header)
-    work_bytes = 0
     try:
         for fields in scan.steps():
             if fields and rest is not None:
                 rest.append(fields)
             elif fields:
                 response.MergeFromString(fields)
-            work_bytes += _SCAN_STEP_BYTES + len(fields)
-            if work_bytes >= _SCAN_BYTES_AT_ONCE:
-                work_bytes = 0
-                await asyncio.sleep(0)
+            await asyncio.sleep(0)
     finally:
         scan.close()
     return response
