@@ -193,23 +193,24 @@ def _execute(keyspace: Keyspace, leases: Leases, branch: _Branch, response: e.Tx
     response.header.SetInParent()
     response.succeeded = branch.succeeded
     for kind, op in branch.ops:
-        if kind == "request_put":
-            before = _put(keyspace, leases, op)
-            previous = before.frame if before is not None and op.prev_kv else b""
-            response.MergeFromString(put_in_txn(keyspace.revision + 1, previous))
-            continue
-        answer = response.responses.add()
         match kind:
             case "request_range":
-                run_range(keyspace, op, _revision(keyspace), answer.response_range)
+                run_range(keyspace, op, _revision(keyspace), response.responses.add().response_range)
                 let_others_run()
+            case "request_put":
+                before = _put(keyspace, leases, op)
+                previous = before.frame if before is not None and op.prev_kv else b""
+                response.MergeFromString(put_in_txn(keyspace.revision + 1, previous))  # appends one response
             case "request_delete_range":
+                answer = response.responses.add()
                 for piece in run_delete(keyspace, leases, op):
                     answer.response_delete_range.MergeFromString(piece)
                     let_others_run()
             case "request_txn":
-                _execute(keyspace, leases, op, answer.response_txn)
+                _execute(keyspace, leases, op, response.responses.add().response_txn)
                 let_others_run()
+            case _:
+                response.responses.add()  # replies are hashed, so an empty operation keeps its empty response
 
 
 def _holds(keyspace: Keyspace, compare: e.Compare) -> bool:
