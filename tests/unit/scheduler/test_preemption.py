@@ -551,7 +551,7 @@ def test_a_node_where_no_budget_is_broken_is_preferred() -> None:
 
 
 @pytest.mark.quick
-async def test_a_pod_of_the_same_priority_is_no_victim_although_its_eviction_would_suffice() -> None:
+async def test_preemption_never_evicts_a_pod_of_the_same_priority() -> None:
     async with world([], nodes=1) as w:
         await w.lead()
         w.api.put(pod("equal", cpu="1", node_name="node-0", priority=10, labels={"app": "equal"}))
@@ -597,7 +597,7 @@ class Contest:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("is_bound", [False, True])
-async def test_a_pod_is_no_victim_while_it_is_only_assumed_to_be_on_the_node(is_bound: bool) -> None:
+async def test_preemption_evicts_a_pod_only_after_its_binding(is_bound: bool) -> None:
     contest = Contest(is_bound=is_bound)
     await contest.preempt()
     assert contest.has_evicted() == is_bound

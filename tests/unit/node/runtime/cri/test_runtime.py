@@ -796,7 +796,7 @@ async def test_a_run_of_an_earlier_boot_is_recognized(start: Start, monkeypatch:
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("free_bytes", "removed"), [(16, []), (14, ["oldest"]), (0, ["oldest", "old"])])
-def test_only_a_full_disk_costs_images_and_only_those_unused_for_a_while(free_bytes: int, removed: list[str]) -> None:
+def test_images_are_removed_only_from_a_full_disk_and_if_long_unused(free_bytes: int, removed: list[str]) -> None:
     used_s = {"recent": 999, "old": 2, "oldest": 1, "pinned": 0}
     images = [cri.Image(id=name, size=7, pinned=name == "pinned") for name in used_s]
     assert [image.id for image in to_remove(images, used_s, 1000, 100, free_bytes)] == removed
