@@ -78,7 +78,9 @@ async def hash_kv(store: Store, revision: int) -> KVHash:
         # Of the versions from before the compaction, only those that still exist at the revision are included. If no
         # key exists at the revision, etcd includes all of them.
         turns = CooperativeLoop(SystemClock())
-        runs = await _runs(history.at(revision), turns) or await _runs(history.at(compacted), turns)
+        runs: list[list[Version]] = []
+        if compacted:
+            runs = await _runs(history.at(revision), turns) or await _runs(history.at(compacted), turns)
         for run in runs:
             del run[bisect_left(run, (compacted + 1) << 32, key=_order) :]
         crc = await _digest(google_crc32c.value(b"key"), _revisions(history, runs, revision), turns)
@@ -300,7 +302,7 @@ class _Leaf(NamedTuple):
 
 
 class _Packer:
-    """Decides which entry begins a new leaf. The result is the same in both passes."""
+    """Decides which entry begins a new leaf or branch. The result is the same in both passes."""
 
     def __init__(self) -> None:
         self.used_bytes = _PAGE_HEAD.size
@@ -315,7 +317,7 @@ class _Packer:
 
     @property
     def pages(self) -> int:
-        """Number of pages of the present leaf. It is more than one only if a single entry is larger than a page."""
+        """Number of pages of the present leaf or branch. It is more than one only if an entry is very large."""
         return -(-self.used_bytes // PAGE_BYTES)
 
 
@@ -419,26 +421,28 @@ def _number(leaves: Sequence[_Leaf], page: int) -> tuple[_Tree, int]:
     branches: list[tuple[int, list[tuple[bytes, int]]]] = []
     while len(level) > 1:
         above: list[tuple[bytes, int]] = []
-        children: list[tuple[bytes, int]] = []
-        for child in level:
-            if children and not _branch_fits(children, child):
-                branches.append((page, children))
-                above.append((children[0][0], page))
-                page, children = page + 1, []
-            children.append(child)
-        branches.append((page, children))
-        above.append((children[0][0], page))
-        page += 1
+        for children, pages in _by_branch(level):
+            branches.append((page, children))
+            above.append((children[0][0], page))
+            page += pages
         level = above
     return _Tree(start, branches, level[0][1]), page
 
 
-def _branch_fits(children: list[tuple[bytes, int]], child: tuple[bytes, int]) -> bool:
-    # A page has at most 256 elements, even with empty keys, so computing the sum again is fast.
-    used = _PAGE_HEAD.size + sum(_BRANCH_ENTRY.size + len(key) for key, _ in (*children, child))
-    # A branch needs at least two children, or the number of levels would be infinite. Two children always fit, because
-    # a key is far smaller than half a page.
-    return used <= PAGE_BYTES or len(children) < 2
+def _by_branch(level: Iterable[tuple[bytes, int]]) -> Iterator[tuple[list[tuple[bytes, int]], int]]:
+    """Yield the children of each branch above this level, and its number of pages."""
+    children: list[tuple[bytes, int]] = []
+    packer = _Packer()
+    for key, page in level:
+        entry_bytes = _BRANCH_ENTRY.size + len(key)
+        # A branch needs at least two children, or the number of levels would be infinite.
+        if len(children) >= 2 and not packer.fits(entry_bytes):
+            yield children, packer.pages
+            children = []
+            packer = _Packer()
+        packer.take(entry_bytes)
+        children.append((key, page))
+    yield children, packer.pages
 
 
 def _leaf(page: int, entries: Sequence[Entry], flags: int = 0) -> bytes:
@@ -449,9 +453,7 @@ def _leaf(page: int, entries: Sequence[Entry], flags: int = 0) -> bytes:
         heads.append(_LEAF_ENTRY.pack(flags, offset, len(key), len(value)))
         data += (key, value)
         offset += len(key) + len(value) - _LEAF_ENTRY.size
-    body = b"".join((*heads, *data))
-    overflow = -(-(_PAGE_HEAD.size + len(body)) // PAGE_BYTES) - 1
-    return _pad(_PAGE_HEAD.pack(page, _LEAF, len(entries), overflow) + body)
+    return _node(page, _LEAF, heads, data)
 
 
 def _branch(page: int, children: Sequence[tuple[bytes, int]]) -> bytes:
@@ -462,7 +464,14 @@ def _branch(page: int, children: Sequence[tuple[bytes, int]]) -> bytes:
         heads.append(_BRANCH_ENTRY.pack(offset, len(key), below))
         data.append(key)
         offset += len(key) - _BRANCH_ENTRY.size
-    return _pad(_PAGE_HEAD.pack(page, _BRANCH, len(children), 0) + b"".join((*heads, *data)))
+    return _node(page, _BRANCH, heads, data)
+
+
+def _node(page: int, kind: int, heads: Sequence[bytes], data: Sequence[bytes]) -> bytes:
+    """Return a leaf or a branch, which overflows into further pages if it is large."""
+    body = b"".join((*heads, *data))
+    overflow = -(-(_PAGE_HEAD.size + len(body)) // PAGE_BYTES) - 1
+    return _pad(_PAGE_HEAD.pack(page, kind, len(heads), overflow) + body)
 
 
 def _pad(page: bytes) -> bytes:

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controlplane.base.errors import StatusError
+from controlplane.base.limits import AUTH_NAME_CHARS_MAX
 from controlplane.etcd.database import PAGE_BYTES, Export, hash_kv
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -69,6 +70,13 @@ def test_a_bolt_file_contains_the_entries_written_to_it(buckets: Buckets) -> Non
 
 def test_many_entries_create_several_levels_of_branch_pages() -> None:
     buckets = {b"key": {b"%017d" % number: b"v" * 180 for number in range(40_000)}, b"empty": {}}
+    assert read(bolt(buckets)) == buckets
+
+
+def test_keys_that_fill_a_page_make_branch_pages_overflow() -> None:
+    """Regression: users with long names in a script of several bytes per character made the snapshot unreadable."""
+    names = [(chr(0x20000 + number) * AUTH_NAME_CHARS_MAX).encode() for number in range(9)]
+    buckets = {b"authUsers": dict.fromkeys(names, b"user"), b"key": {b"k": b"v"}}
     assert read(bolt(buckets)) == buckets
 
 

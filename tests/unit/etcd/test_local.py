@@ -279,6 +279,7 @@ async def test_every_read_of_many_keys_yields_to_other_tasks(
     for start in range(0, 5_000, 100):
         puts = [e.RequestOp(request_put=e.PutRequest(key=b"many/%05d" % n)) for n in range(start, start + 100)]
         await replica.kv.txn(e.TxnRequest(success=puts))
+    await replica.kv.compact(e.CompactionRequest(revision=2))  # a hash then looks at every key
     reading = asyncio.ensure_future(read(replica.kv))
     turns = 0
     while not reading.done():
