@@ -17,8 +17,8 @@ from tests.e2e.support import REPOSITORY
 from tools.debian import add_files
 
 ENVIRONMENT = "/opt/quarterdeck"
-#: A second Python of the distribution, to which a test switches.
-OTHER_PYTHON = "python3.13"
+#: The Python after Debian's default one. A test switches to it, as an upgrade of the distribution does.
+OTHER_PYTHON = "python3.15"
 _AUTHORITIES = "etc/ssl/certs/ca-certificates.crt"
 _PACKAGES = (
     "systemd-sysv", "udev", "dbus", "kmod", "linux-image-amd64", "e2fsprogs", "ufw", "nftables", "iproute2",
@@ -103,10 +103,10 @@ def configure(root: Path, folder: Path, *, name: str, address: str, gateway: str
 def pack(root: Path, folder: Path, *, busybox: Path, modprobe: Sequence[str | Path]) -> None:
     """Write the disk, the kernel, and an initrd that only mounts the disk. Debian's takes minutes under emulation."""
     _run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, folder / "disk", "16G")
-    (kernel,) = root.glob("boot/vmlinuz-*")
+    (kernel,) = root.glob("lib/modules/*/vmlinuz")
     shutil.copy(kernel, folder / "vmlinuz")
     (files := folder / "initrd").mkdir()
-    options = ("--show-depends", "--all", f"--set-version={kernel.name.removeprefix('vmlinuz-')}")
+    options = ("--show-depends", "--all", f"--set-version={kernel.parent.name}")
     needed = subprocess.check_output([*modprobe, *options, "virtio_pci", "virtio_blk", "ext4"], text=True)
     for number, module in enumerate(dict.fromkeys(re.findall(r"insmod \S*/(lib/modules/\S+)", needed))):
         (files / f"{number:02}.ko").write_bytes(lzma.decompress((root / module).read_bytes()))

@@ -6,7 +6,6 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from controlplane.qd.local_cluster.faults.hosts import Hosts
 from tests.real_host.disk import ENVIRONMENT
@@ -19,11 +18,10 @@ _FASTER = "norandmaps mitigations=off init_on_alloc=0 cryptomgr.notests nowatchd
 PC = ("qemu-system-x86_64 -cpu Nehalem", "ttyS0")
 #: This is the processor of a Raspberry Pi 5.
 ARM64 = ("qemu-system-aarch64 -machine virt -cpu cortex-a76 -global virtio-net-pci.romfile=", "ttyAMA0")
-_T = TypeVar("_T")
 _SSH_OPTIONS = ("BatchMode=yes", "StrictHostKeyChecking=no", "LogLevel=error", "ConnectTimeout=60")
 
 
-def eventually[T](holds: Callable[[], _T], what: str) -> _T:
+def eventually[T](holds: Callable[[], T], what: str) -> T:
     """Return the first true result."""
     deadline_s = time.monotonic() + PATIENCE_S
     while not (result := holds()):
