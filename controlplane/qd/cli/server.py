@@ -62,7 +62,7 @@ from controlplane.qd.machine.settings import (
     pki_of,
     read_file,
 )
-from controlplane.qd.machine.tokens import NODE, REPLICA
+from controlplane.qd.machine.tokens import NODE, REPLICA, join_command
 from controlplane.qd.machine.unit import (
     EXIT_REMOVED,
     check_mounted,
@@ -84,7 +84,6 @@ from controlplane.transport.tls import Reloader
 __all__ = [
     "end_if_duplicate",
     "greet",
-    "join_command",
     "join_introduction",
     "log_what_matters",
     "machine_options",
@@ -517,9 +516,3 @@ def join_introduction(machine: MachineSettings) -> str:
         f"{told}, valid for 24 hours (later: qd token create)\nthe first two add one control-plane replica each, and "
         "the last one adds any number of plain nodes:"
     )
-
-
-def join_command(entrance: str, token: str, role: str) -> str:
-    """Return the command to run on the other machine."""
-    address = entrance.removesuffix(f":{PORT}")
-    return f"qd join {address} --token {token}{' --node' if role == NODE else ''}"

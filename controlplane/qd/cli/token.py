@@ -16,7 +16,6 @@ from controlplane.base.processes.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.client import EtcdClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
-from controlplane.qd.cli.server import join_command
 from controlplane.qd.cli_common.common import CliSettings, coroutine, err, fail, settings_of
 from controlplane.qd.cli_common.options import Seconds, destructive_options, may_proceed, output_option
 from controlplane.qd.cli_common.tables import table
@@ -26,7 +25,7 @@ from controlplane.qd.machine.lost_machines import note_loss, silent_machines
 from controlplane.qd.machine.maintenance_lock import read_maintenance
 from controlplane.qd.machine.revoking import SPREAD_S, join_tokens, revoke_tokens, valid_tokens
 from controlplane.qd.machine.settings import default_folder
-from controlplane.qd.machine.tokens import NODE, REPLICA, TTL_S
+from controlplane.qd.machine.tokens import NODE, REPLICA, TTL_S, join_command
 from controlplane.qd.machine.unit import is_installed
 
 __all__ = ["token"]

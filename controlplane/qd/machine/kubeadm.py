@@ -19,22 +19,20 @@ from typing import Any, Final
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from jwt.utils import base64url_encode
 
 from controlplane.api.access.bootstrap_tokens import NAMESPACE, SECRET_TYPE, BootstrapToken, secret_name
-from controlplane.api.access.token_keys import base64url
-from controlplane.api.codec import decode
-from controlplane.api.kinds import ServedKinds
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.base.security.identity import NODES
 from controlplane.base.security.revocations import Revocations
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ConflictError, NotFoundError
+from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.kube.kinds import info_named
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.qd.machine.tokens import TTL_S_MAX, TTL_S_MIN
-from controlplane.rest.discovery import release
 
 __all__ = ["KubeletTokens", "kubeadm_command"]
 
@@ -124,9 +122,9 @@ class KubeletTokens:
 
 def _signature(content: str, token: BootstrapToken) -> str:
     """Return a JSON Web Signature without its payload. kubeadm computes the same text, and compares the two."""
-    head = base64url(json.dumps({"alg": "HS256", "kid": token.id}, separators=(",", ":")).encode())
-    digest = hmac.digest(token.secret.encode(), f"{head}.{base64url(content.encode())}".encode(), "sha256")
-    return f"{head}..{base64url(digest)}"
+    head = base64url_encode(json.dumps({"alg": "HS256", "kid": token.id}, separators=(",", ":")).encode())
+    digest = hmac.digest(token.secret.encode(), head + b"." + base64url_encode(content.encode()), "sha256")
+    return (head + b".." + base64url_encode(digest)).decode()
 
 
 def _kubeconfig(endpoint: str, authorities: bytes) -> str:
@@ -144,7 +142,7 @@ def _configuration(endpoint: str, api_ip: str) -> Iterator[ConfigMap]:
         "kind": "ClusterConfiguration",
         "controlPlaneEndpoint": endpoint,
         "networking": {"serviceSubnet": f"{start}/24"},
-        "kubernetesVersion": "v{major}.{minor}.0".format_map(release()),
+        "kubernetesVersion": f"v{kubernetes_version()}.0",
     }
     kubelet = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -207,4 +205,8 @@ def _grant(
 
 
 def _message(manifest: dict[str, Any]) -> Any:
+    # These imports load the rules of all kinds, which most commands that use this module do not need.
+    from controlplane.api.codec import decode
+    from controlplane.api.kinds import ServedKinds
+
     return decode(manifest, ServedKinds().of_manifest).message

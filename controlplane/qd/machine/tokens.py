@@ -33,6 +33,7 @@ from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
+from controlplane.qd.machine.settings import PORT
 
 __all__ = [
     "NODE",
@@ -45,6 +46,7 @@ __all__ = [
     "StoredToken",
     "authority_digest",
     "done",
+    "join_command",
     "new_lease",
 ]
 
@@ -283,3 +285,9 @@ def done(outcome: Outcome[Any]) -> Acknowledged[Any]:
     if isinstance(outcome, Unknown):
         raise UnavailableError(Code.UNAVAILABLE, outcome.reason, unknown_outcome=True)
     raise ApiError(outcome.code, outcome.message)
+
+
+def join_command(entrance: str, token: str, role: str) -> str:
+    """Return the command to run on the other machine."""
+    address = entrance.removesuffix(f":{PORT}")
+    return f"qd join {address} --token {token}{' --node' if role == NODE else ''}"

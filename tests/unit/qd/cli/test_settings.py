@@ -115,6 +115,7 @@ def test_output_that_finds_no_space_is_an_error_in_one_line() -> None:
 def test_an_ordinary_command_does_without_the_web_server_and_the_scheduler() -> None:
     program = (
         "import sys\nimport controlplane.qd.cli.get, controlplane.qd.cli.write, controlplane.qd.cli.status\n"
+        "import controlplane.qd.cli.address, controlplane.qd.cli.token\n"
         "print([m for m in ('aiohttp', 'controlplane.scheduler', 'pysyncobj', 'uvloop') if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
