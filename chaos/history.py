@@ -205,6 +205,7 @@ class Mark:
       victims are machines that it takes away. With ``quorum_lost``, no majority is left.
     - ``healed``: id, proof. If ``proof.bit`` is false, the fault had no effect.
     - ``recovered``, ``observed``, ``restored``, ``load-recovered``, ``run-ended``.
+    - ``restore-unconfirmed``: see ``chaos.judge.restores``.
     - ``rate``, ``size``: see ``chaos.judge.autoscaling``.
     - ``monitored``: see ``chaos.judge.alerts``.
     - ``impossible``: reason.

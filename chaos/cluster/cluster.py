@@ -67,6 +67,7 @@ class TestCluster:
     seen: ObservedCluster
     #: The snapshot from which a lost control plane is restored.
     snapshot: Path | None = None
+    snapshot_revision: int = 0
     target: Target = DEFAULT_TARGET
     #: The value of the label ``app`` that chooses the observed pods instead of ``target``, or an empty string.
     app: str = ""

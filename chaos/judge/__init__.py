@@ -7,5 +7,5 @@ if the load itself stood still. ``targets`` has desired numbers, which do not in
 ``availability`` measures gaps and failures, and ``claims`` checks that faults hit at the claimed moment.
 ``objects`` has the recorded state of an application, and ``replacements`` checks that its pods find a node.
 ``fleet`` has the rules of the search on test machines. ``plain_history`` reads the histories of other systems.
-``alerts`` and ``metrics`` judge what Prometheus has told operators.
+``alerts`` and ``metrics`` judge what Prometheus has told operators. ``restores`` finds the outcome of failed restores.
 """

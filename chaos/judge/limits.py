@@ -19,6 +19,7 @@ _TRIAL_S_MAX: Final = 7 * 24 * 3600
 _WORK_MAX: Final = 500_000_000
 #: Limit for the number of trials at the same time. A real run plays them one after the other.
 _AT_ONCE_MAX: Final = 100
+_RESTORES: Final = ("restored", "restore-unconfirmed")
 _LIST: Final = (list, tuple, NoneType)
 _OBJECT: Final = (dict, NoneType)
 #: Types of a measured time. The time is None if the awaited event never happened.
@@ -42,6 +43,7 @@ _DETAILS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "rate": {"per_s": (int, float)},
     "settled": {"settled_s": _TIME},
     "restored": dict.fromkeys(("snapshot_revision", "revision", "snapshot_began_ns"), (int,)),
+    "restore-unconfirmed": dict.fromkeys(("snapshot_revision", "began_ns", "snapshot_began_ns"), (int,)),
     "wanted": dict.fromkeys(("replicas", "surge"), (int,)),
     "observed": {
         **dict.fromkeys(("during", "states", "pods_on_new_nodes"), _OBJECT),
@@ -64,7 +66,7 @@ def check_history(history: History) -> None:
     """
     _check_marks(history.marks)
     records = len(history.ops) + len(history.told)
-    restores = sum(mark.name == "restored" for mark in history.marks)
+    restores = sum(mark.name in _RESTORES for mark in history.marks)
     for count, what in ((restores, "restores"), (len(history.listings), "listings")):
         if count * records > _WORK_MAX:
             raise ConfigError(f"the history has {count:,} {what} in {records:,} records: too many to judge")
@@ -73,7 +75,7 @@ def check_history(history: History) -> None:
 def _check_marks(marks: Iterable[Mark]) -> None:
     for mark in marks:
         # For these marks, all details are required.
-        whole = mark.name == "restored" or mark.act == "deploy"
+        whole = mark.name in _RESTORES or mark.act == "deploy"
         for name, types in _DETAILS.get(mark.name, {}).items():
             value = mark.detail.get(name)
             if not isinstance(value, types) and (whole or name in mark.detail):

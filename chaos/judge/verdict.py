@@ -32,6 +32,7 @@ from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s,
 from chaos.judge.paths import path_findings, without_lost_clients
 from chaos.judge.plain import PLAIN, PlainResults
 from chaos.judge.replacements import replacement_findings
+from chaos.judge.restores import with_committed_restores
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
 from chaos.judge.urls import URL_PARTS, steady_urls, url_findings
 from controlplane.base.errors import ConfigError
@@ -122,6 +123,7 @@ def judge_history(history: History) -> Report:
         ConfigError: the history is damaged, or would take too long to judge.
     """
     check_history(history)
+    history = with_committed_restores(history)
     by_trial: dict[tuple[str, int], list[Mark]] = {}
     for mark in history.marks:
         by_trial.setdefault((mark.act, mark.n), []).append(mark)

@@ -102,6 +102,7 @@ async def _snapshot_save(trial: Trial) -> JSON:
         _, saved = await asyncio.to_thread(verify, path)
         saved_hash, expected = saved.state_hash, await digest_of_snapshot(path)
     cluster.snapshot = path
+    cluster.snapshot_revision = revision
     trial.observed |= {
         "snapshot_s": took_s, "snapshot_bytes": size, "snapshot_revision": revision,
         "snapshot_began_ns": began.at_ns if began is not None else 0,

@@ -8,6 +8,7 @@ The preliminary verdict reports acknowledged writes that a read did not find, pa
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -75,9 +76,10 @@ class PreliminaryResult:
             self._trial = _Trial(name, TrialBudgets.of(detail.get("budgets") or {}))
         elif record["name"] == "deviated":
             self._trial.deviations.append(f"{detail.get('what', 'it')}: {detail.get('text', '')}"[:_TEXT_CHARS_MAX])
-        elif record["name"] == "restored":
+        elif record["name"] in ("restored", "restore-unconfirmed"):
             # Writes after the snapshot were lost on purpose by the restore.
-            first, last = int(detail["snapshot_revision"]), int(detail["revision"])
+            first = int(detail["snapshot_revision"])
+            last = detail.get("revision", math.inf)
             for known in (self._acked, self._lost):
                 for key in [key for key, at in known.items() if first < at < last]:
                     del known[key]

@@ -177,7 +177,7 @@ class Trial:
         if self.leader_before is None or seen.leader in injection.victims:
             self.leader_before, self.term_before, self.leader_fault_s = seen.leader, seen.term, now_s
         self.last_fault_s = now_s
-        self.mark(
+        began = self.mark(
             "fault", id=active.entry.id, fault=name, victims=list(injection.victims), params=dict(arguments),
             says=injection.says, excused=list(injection.excused),
             **({"prepares": True} if REGISTRY[name].prepares else {}),
@@ -196,6 +196,13 @@ class Trial:
             await undo_entry(self.cluster, active.entry)
             self.active.remove(active)
             self.mark("healed", id=active.entry.id, fault=name, proof={"bit": False, "failed": str(error)})
+            raise
+        except BaseException:
+            if name == "restore-live" and began is not None:
+                self.mark(
+                    "restore-unconfirmed", began_ns=began.at_ns, snapshot_revision=self.cluster.snapshot_revision,
+                    snapshot_began_ns=self.observed.get("snapshot_began_ns", 0),
+                )  # fmt: skip
             raise
         if self.census is not None and REGISTRY[name].kills_containers:
             self.census.killed(injection.victims)

@@ -473,3 +473,19 @@ async def test_a_blocked_drain_is_marked_and_the_trial_recovers(
     assert (await rig.play(act("drain", target="node-1"))).recovered
     assert rig.names() == ["begin", "fault", "blocked", "deviated", "healed", "recovered", "observed"]
     assert rig.marks()[2].detail == {"node": "node-1", "pods": ["shop/db-0"], "budgets": ["shop/db"]}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("error", [FaultError("no agreement"), asyncio.CancelledError()], ids=["fails", "is stopped"])
+async def test_a_live_restore_without_a_result_is_marked_as_unconfirmed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    rig = Rig(tmp_path)
+    rig.cluster.snapshot = tmp_path / "saved.qdsnap"
+    rig.cluster.snapshot_revision = 7
+    monkeypatch.setattr(REGISTRY["restore-live"], "inject", AsyncMock(side_effect=error))
+    with rig.recorder, pytest.raises(type(error)):
+        await rig.trial.inject("restore-live", {})
+    assert rig.names() == ["fault", "restore-unconfirmed"]
+    fault, unconfirmed = rig.marks()
+    assert unconfirmed.detail == {"snapshot_revision": 7, "snapshot_began_ns": 0, "began_ns": fault.at_ns}

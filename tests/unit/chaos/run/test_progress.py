@@ -79,6 +79,16 @@ def test_what_a_restore_gives_up_on_purpose_is_not_lost(tmp_path: Path) -> None:
     assert judged(story.history(), tmp_path)["lost"] == 0
 
 
+def test_what_an_unconfirmed_restore_may_have_given_up_is_not_counted_as_lost(tmp_path: Path) -> None:
+    story = Story()
+    story.mark("begin")
+    saved = story.put()
+    story.put()
+    story.mark("restore-unconfirmed", snapshot_revision=saved.revision)
+    story.rows.clear()
+    assert judged(story.history(), tmp_path)["lost"] == 1
+
+
 def test_budgets_decide_and_what_did_not_hold_in_an_earlier_trial_stays(tmp_path: Path) -> None:
     story = Story()
     story.mark("begin", "first")
