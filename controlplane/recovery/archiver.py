@@ -10,7 +10,8 @@ archiver has no queue of its own: entries wait in Raft's log, whose memory is bo
   same entries, Raft guarantees that the entries are equal, and a reader takes either segment.
 - If the archive cannot be reached, the archiver tries again, with a growing delay of up to half a minute. The log may
   no longer reach back to the last archived entry, or may not contain it (in a cluster that was recovered without its
-  majority). Then the archiver saves a snapshot and continues after it. It logs and counts the gap.
+  majority). Then the archiver saves a snapshot and continues after it. It logs and counts the gap, and marks the end of
+  the earlier log.
 - Small segments are merged into packs after some minutes, from memory. Otherwise the archive would collect millions of
   files. Merges have their own thread, and a new segment never waits for one. ``repository`` explains why that is safe.
 - An archiver failure never stops or delays the replica.
@@ -263,6 +264,8 @@ class Archiver:
         positions = [_Position(tip.last, tip.last_term)] if tip is not None else []
         positions += [_Position(s.index, s.term) for s in sorted(snapshots) if (s.term, s.index) > behind]
         found = next((position for position in positions if self._tail(position) is not None), None)
+        if tip is not None and found is not positions[0]:
+            await self._worker.run(partial(self._repository.mark_end, tip))
         if found is None:
             self._note_gap(positions[0].index)
             return await self._begin_anew()

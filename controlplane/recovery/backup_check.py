@@ -31,7 +31,7 @@ def audit(repository: Repository, scratch: Path, *, say: Callable[[str], None] =
             _check_snapshot(repository, name, scratch, found)
         except CorruptStateError as error:
             found.problems.append(str(error))
-    histories = _histories(found)
+    histories = _histories(found, repository.ends())
     for history in histories:
         terms: dict[int, set[int]] = {}
         for segment in history.segments:
@@ -59,9 +59,11 @@ class _History:
 
     snapshots: list[SnapshotName] = field(default_factory=list)
     segments: list[SegmentName] = field(default_factory=list)
+    #: The log is known to have reached this index.
+    reached: int = 0
 
 
-def _histories(found: Audit) -> list[_History]:
+def _histories(found: Audit, marked_ends: Sequence[SegmentName]) -> list[_History]:
     """Split the backups at each jump of both the term and the revision, which such a recovery causes."""
     states = [(name.term, name.revision) for name in found.snapshots]
     states += [(name.last_term, name.revision) for name in found.segments if name.revision]
@@ -80,6 +82,9 @@ def _histories(found: Audit) -> list[_History]:
         histories[bisect_right(first_terms, snapshot.term)].snapshots.append(snapshot)
     for segment in found.segments:
         histories[bisect_right(first_terms, segment.last_term)].segments.append(segment)
+    for end in marked_ends:
+        history = histories[bisect_right(first_terms, end.last_term)]
+        history.reached = max(history.reached, end.last)
     return histories
 
 
@@ -131,7 +136,7 @@ def _check_segment(repository: Repository, name: SegmentName, terms: dict[int, s
 
 def _gaps(history: _History, *, has_ended: bool) -> list[str]:
     """Describe the entries that are missing between the oldest snapshot and the end of the archived log."""
-    if not history.segments:
+    if not history.segments and not (history.reached and history.snapshots):
         return []
     if not history.snapshots:  # those of a history that has ended may have expired
         return [] if has_ended else ["the archive has log segments, but no snapshot that they could be applied to"]
@@ -148,6 +153,6 @@ def _gaps(history: _History, *, has_ended: bool) -> list[str]:
             index = following.first - 1
         else:
             break
-    if has_ended and index < (newest := max(name.index for name in history.snapshots)):
+    if has_ended and index < (newest := max(history.reached, *(name.index for name in history.snapshots))):
         gaps.append(f"the log has a gap: entries {index + 1} to {newest} are missing")
     return gaps

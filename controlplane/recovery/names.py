@@ -7,6 +7,7 @@
       snapshots/<index>-<term>-<revision>-<created ms>.qdsnap[.age].json     its manifest, written last to publish it
       log/<first>-<last>-<last term>-<revision>-<closed ms>.qdlog[.age]      a segment of the log
       log/<first>-<last>-<last term>-<revision>-<closed ms>.qdpack           a pack of many small segments
+      ends/<name of a segment or pack>                                       says that no log continues after it
 
 Two clusters that were founded with the same names and token have the same id, so each founding also has a random
 number. A cluster whose backups are older than these numbers keeps using a folder without one. Numbers are hexadecimal.
@@ -24,6 +25,7 @@ from typing import Final
 
 SNAPSHOTS: Final = "snapshots"
 LOG: Final = "log"
+ENDS: Final = "ends"
 MANIFEST_SUFFIX: Final = ".json"
 AGE_SUFFIX: Final = ".age"
 _SNAPSHOT_SUFFIX: Final = ".qdsnap"

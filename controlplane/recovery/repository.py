@@ -45,7 +45,7 @@ from controlplane.base.limits import MIB
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.raft.snapshots import SnapshotInfo, inspect_snapshot_file
 from controlplane.recovery import encryption
-from controlplane.recovery.names import LOG, MANIFEST_SUFFIX, SNAPSHOTS, ClusterName, SegmentName, SnapshotName
+from controlplane.recovery.names import ENDS, LOG, MANIFEST_SUFFIX, SNAPSHOTS, ClusterName, SegmentName, SnapshotName
 from controlplane.recovery.object_store import BackupStorage, check_room, is_url, open_objects
 from controlplane.recovery.snapshot_file import describe_file
 
@@ -241,6 +241,16 @@ class Repository:
         segments that are being merged. Raises StorageError."""
         found = self._objects.listing(f"{self._folder}/{LOG}", after=f"{first:016x}")
         return sorted(filter(None, (SegmentName.parse(stored.name) for stored in found)))
+
+    def mark_end(self, name: SegmentName) -> None:
+        """Record that no log continues after a segment. Nothing else would show its loss. Raises StorageError."""
+        with self._objects.writing(f"{self._folder}/{ENDS}/{name}") as target:
+            target.write(b"the log ends with the segment of this name\n")
+
+    def ends(self) -> list[SegmentName]:
+        """List the segments of :meth:`mark_end`, including removed ones. Raises StorageError."""
+        found = self._objects.listing(f"{self._folder}/{ENDS}")
+        return list(filter(None, (SegmentName.parse(stored.name) for stored in found)))
 
     def save_segment(
         self, header: SegmentHeader, entries: Sequence[ArchivedEntry]

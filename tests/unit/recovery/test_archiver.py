@@ -16,14 +16,17 @@ from prometheus_client import Counter
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import NotCoveredError, StorageError
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery import archiver, metrics
 from controlplane.recovery.archiver import Archiver
+from controlplane.recovery.backup_check import audit
 from controlplane.recovery.lost_quorum import TERM_BUMP
 from controlplane.recovery.object_store import BackupStorage, StoredObject, open_objects
 from controlplane.recovery.point_in_time import RestoredState, materialize
 from controlplane.recovery.repository import Repository
 from controlplane.recovery.saver import Saver
+from controlplane.store.snapshot import load, restored_state
 from controlplane.store.store import Store
 from tests.unit.recovery.support import NAME, T0_MS, FakeLog, InlineWorker, Life
 
@@ -308,6 +311,34 @@ async def test_a_recovered_history_is_told_from_the_lost_one_that_went_further(t
         await rig.passes(1)
     found = rig.found()
     assert found.state_hash == rig.life.store.state_hash()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("segments", [1, 3])
+@pytest.mark.parametrize("has_snapshot", [False, True], ids=["the archiver saves first", "the schedule saves first"])
+async def test_the_loss_of_the_last_segment_before_a_recovery_is_found(
+    tmp_path: Path, segments: int, has_snapshot: bool
+) -> None:
+    """Regression: that segment looked like writes that the lost cluster had never archived."""
+    life = Life(tmp_path / "archive")
+    life.save()
+    files = [life.archive(life.put(b"k").index, life.index) for _ in range(segments)]
+    last = life.index
+    life.put(b"never archived")
+    state = restored_state(load(life.store.snapshot()), revision_bump=RESTORE_REVISIONS, applied_index=life.index + 1)
+    life.store.restore(state)
+    life.entries.clear()
+    life.term += TERM_BUMP
+    life.no_op()
+    if has_snapshot:
+        life.save()
+    rig = Rig(tmp_path, life)
+    async with rig.running():
+        life.put(b"after the recovery")
+        await rig.passes(1)
+    assert audit(life.repository, tmp_path).problems == []
+    files[-1].unlink()
+    assert audit(life.repository, tmp_path).problems == [f"the log has a gap: entries {last} to {last} are missing"]
 
 
 async def test_what_is_not_durable_is_not_archived(rig: Rig) -> None:
