@@ -17,7 +17,7 @@ module            content
 ``symptoms``      why a replica or an agent is silent
 ``cloud``         a cloud provider that fails
 ``published``     problems that other programs store in the cluster, such as a missing API address
-``backups``       the state of the backups, which is shown beside the problems
+``backups``       the state of the backups, and their problems
 ``data_at_risk``  what a disaster would lose now
 ``timeline``      what has happened in the last 30 days
 ================  ================================================================================

@@ -50,7 +50,7 @@ def diagnose(
     running = {name for name, state in local.processes.items() if state == "runs"}
     is_starting = any(replica.status is None and replica.name in running for replica in replicas)
     found = [_for_running(one, running, is_starting=is_starting) for one in (*found, *_faults(local), *workload)]
-    return sorted(found, key=lambda finding: not finding.critical)
+    return sorted(dict.fromkeys(found), key=lambda finding: not finding.critical)
 
 
 def _for_running(finding: ClusterFinding, running: Collection[str], *, is_starting: bool) -> ClusterFinding:

@@ -9,9 +9,10 @@ from dataclasses import replace
 from typing import Final
 
 from controlplane.api.columns import node_status, pod_status
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.diagnosis.finding import ClusterFinding, listed
 from controlplane.kube.network_condition import accused_in
-from controlplane.kube.node_kinds import has_kubelet
+from controlplane.kube.node_kinds import has_kubelet, runs_our_agent
 from controlplane.kube.objects import (
     OUT_OF_SERVICE,
     SLOW_DISK,
@@ -26,7 +27,7 @@ from controlplane.kube.pod_mobility import lost_mark
 from controlplane.kube.pod_states import unready_containers
 from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Node, NodeCondition, Pod
 
-__all__ = ["CrashOnsets", "natural", "needs_attention", "of_nodes", "of_pods", "trouble_of"]
+__all__ = ["CrashOnsets", "natural", "needs_attention", "of_nodes", "of_pods", "of_unheard_nodes", "trouble_of"]
 
 _NUMBER: Final = re.compile("[0-9]+")
 _NUMBER_DIGITS: Final = 20
@@ -73,6 +74,17 @@ def of_nodes(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
         names = listed([one.about.removeprefix("Node ") for one in some])
         what = f"{names} report that {some[0].what}"
         yield replace(some[0], about=f"Node {name}", what=what, name=name)
+
+
+def of_unheard_nodes(nodes: Iterable[Node], revision: int) -> Iterator[ClusterFinding]:
+    """Yield the nodes that serve only by a report from before a restore. ``revision`` is the store's. The lifecycle
+    controller writes each Node again when it hears its agent."""
+    for node in filter(runs_our_agent, nodes):
+        if node_serves(node) and revision - int(node.metadata.resourceVersion or 0) >= RESTORE_REVISIONS:
+            name = node.metadata.name
+            what = "its agent has not been heard since the cluster was restored"
+            remedy = "Try again in some seconds"
+            yield ClusterFinding("node_unknown", what, remedy, f"Node {name}", "Unknown", kind="Node", name=name)
 
 
 def _of_each_node(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:

@@ -6,11 +6,12 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.kube.backups import SUSPENDED, BackupStatus, is_excluded, is_overdue, moment_text, span_text
 from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 
-__all__ = ["OBJECTS_REPORT_S", "BackupProblem", "gaps_of", "problems_of", "summary_of"]
+__all__ = ["OBJECTS_REPORT_S", "BackupProblem", "gaps_of", "problems_of", "summary_of", "unknowns_of"]
 
 #: The leader repeats its report about the objects after this time.
 OBJECTS_REPORT_S: Final = 30
@@ -72,6 +73,17 @@ def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
         elif is_overdue(trial.ended_ms or plan.since_ms, plan.trial_every_s, now_ms):
             what = f"the restore trial of the {part} is overdue"
             yield BackupProblem("backup_trial_overdue", what, "Run `qd backup trial`", "Backup", name=part)
+
+
+def unknowns_of(status: BackupStatus, revision: int) -> Iterator[BackupProblem]:
+    """Yield a problem if the archive has not reported yet, or only before a restore. ``revision`` is the store's."""
+    objects = status.objects
+    if not status.plan.enabled or SUSPENDED in status.volumes.failures:
+        return
+    if not objects.checked_ms or 0 < objects.revision <= revision - RESTORE_REVISIONS:
+        what = "no replica has confirmed the backups since the cluster was restored, or since they were enabled"
+        remedy = f"Try again in some seconds. If this lasts, run {_enable(status)}; give a copy another location"
+        yield BackupProblem("backup_unknown", what, remedy, "Backup", name="objects")
 
 
 def gaps_of(

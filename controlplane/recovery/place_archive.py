@@ -20,6 +20,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.processes.tether import tethered
 from controlplane.base.rand import Rand
 from controlplane.base.security.pki import write_private
@@ -214,6 +215,8 @@ class PlaceArchive:
             now_ms, failure = self._clock.wall_ms(), archiver.failure or self._request_failure or schedule.failure
             failures = {"objects": f"the archive on {self._replica.name} fails: {failure}"} if failure else {}
             is_news = (failures.keys(), self._request) != (written.failures.keys(), written.request)
+            if archiver.revision - revision >= RESTORE_REVISIONS:  # `qd status` waits for a report after a restore
+                written = replace(written, checked_ms=0)
             if archiver.revision != revision:
                 revision = archiver.revision
                 advanced_ms = now_ms

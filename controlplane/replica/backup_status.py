@@ -23,6 +23,7 @@ from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
 from controlplane.client.backup_objects import read_settings, write_settings, write_status
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError
+from controlplane.diagnosis.backups import finding_of
 from controlplane.diagnosis.data_at_risk import MACHINES
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.kube.backup_health import problems_of
@@ -83,11 +84,7 @@ class BackupFollower:
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
     def findings(self) -> Iterator[ClusterFinding]:
-        for problem in problems_of(self._status, self._clock.wall_ms()):
-            yield ClusterFinding(
-                problem.cause, problem.what, problem.remedy,
-                kind=problem.kind, namespace=problem.namespace, name=problem.name,
-            )  # fmt: skip
+        return map(finding_of, problems_of(self._status, self._clock.wall_ms()))
 
     def data_at_risk(self) -> DataAtRisk | None:
         """Return what the backup location lacks, or None if backups are off. Unless this replica's archive knows its

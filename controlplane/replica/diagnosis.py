@@ -86,9 +86,9 @@ class ReplicaDiagnosis:
     async def run(self) -> None:
         """Update the facts until cancelled."""
         while True:
-            await _guarded(self._take_reading)
+            await asyncio.gather(*map(_guarded, (self._take_reading, self._read_published)))
             await self._clock.sleep(readings.PERIOD_S)
-            await asyncio.gather(*map(_guarded, (self._read_published, self._time_links, self._examine_workload)))
+            await asyncio.gather(*map(_guarded, (self._time_links, self._examine_workload)))
 
     def add_to(self, status: StatusResponse) -> None:
         """Add the data at risk, the findings and the busiest callers to the replica's status."""

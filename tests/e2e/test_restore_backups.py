@@ -47,7 +47,6 @@ def test_a_restore_from_a_file_says_that_backups_are_off(qd):
     lose_the_replica(qd)
     advice = f"`qd backup enable {qd.folder / 'backups'}`"
     assert advice in qd.ok(*RESTORE, "file.qdsnap").stderr
-    wait_until(lambda: advice in qd.run("status").stdout, 60)  # the controller of backups reports it
     status = qd.run("status", "--check")
     assert status.returncode == 1
     assert advice in status.stdout

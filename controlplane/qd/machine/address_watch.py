@@ -63,14 +63,16 @@ class AddressWatch:
     async def check(self) -> None:
         """Check once. Call this every few seconds. Raises ApiError."""
         findings = await self._findings()
+        key = publish_request(_TOPIC, []).key
+        stored = next((one.value for one in (await self._client.get_prefix(key)).kvs if one.key == key), None)
         if not findings:
             self._failures, self._reported = 0, []
-            key = publish_request(_TOPIC, []).key
-            if any(one.key == key and one.value for one in (await self._client.get_prefix(key)).kvs):
+            if stored:
                 await publish(self._client, _TOPIC, [])
             return
         self._failures += 1
-        if self._failures >= _FAILURES_MIN and findings != self._reported:
+        # A restore deletes the key.
+        if self._failures >= _FAILURES_MIN and (findings != self._reported or stored is None):
             await publish(self._client, _TOPIC, findings)
             self._reported = findings
 

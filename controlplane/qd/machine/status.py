@@ -14,7 +14,7 @@ from controlplane.base.security.revocations import Revocations
 from controlplane.client import EtcdClient, GrpcClient, OperatorClient, UnavailableError
 from controlplane.client.etcd_client import prefix_end
 from controlplane.client.operator_client import disk_problem, likely_leader_of
-from controlplane.diagnosis import backups, workload
+from controlplane.diagnosis import backups, published, workload
 from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.data_at_risk import DataAtRisk
@@ -24,7 +24,7 @@ from controlplane.diagnosis.maintenance import LOCK_KEY, MaintenanceState
 from controlplane.diagnosis.refused_pods import read_refusal_findings
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.diagnosis.symptoms import agent_endpoints, symptom_of
-from controlplane.kube.objects import node_is_silent, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.objects import node_is_silent, node_serves, pod_is_finished, pod_is_ready, queue_key
 from controlplane.local.procfs import has_ended
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -201,12 +201,14 @@ async def read_status(
 
 
 async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[ClusterFinding] | None:
-    """Return the problems of maintenance and join tokens, or None if the user may not read them."""
+    """Return the problems of maintenance and join tokens, or None if the user may not read them. The published
+    findings are included, because the replicas read them only every few seconds."""
     request = RangeRequest(key=LOCK_KEY, range_end=prefix_end(LOCK_KEY), serializable=True)
     async with EtcdClient(endpoints, credentials=tls, timeout_ms=2 * _ASK_TIMEOUT_MS, first=endpoints[0]) as store:
         try:
             state = MaintenanceState.of(await store.range(request))
             expiring = await _expiring_tokens(store, tls)
+            stored = await store.range(published.READ_ALL)
         except UnavailableError as error:
             return [
                 ClusterFinding("maintenance_unknown", f"cannot read the maintenance lock: {error.message}", "Try again")
@@ -219,7 +221,7 @@ async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[Clust
             what = f"maintenance and join tokens were not checked: {error.message}"
             return [ClusterFinding("maintenance_unknown", what, "Try again, as an administrator")]
     found = list(state.findings(has_holder_ended=state.holder is not None and has_ended(state.holder.process)))
-    return found + expiring
+    return [*found, *expiring, *published.published_in(stored, SystemClock().wall_ms())]
 
 
 async def _expiring_tokens(store: EtcdClient, tls: Reloader | None) -> list[ClusterFinding]:
@@ -297,35 +299,43 @@ async def _workload(
         of_ingresses = await read_ingress_findings(client)
         of_refusals = await read_refusal_findings(client)
         of_cloud = await read_cloud_findings(client)
-        # This read needs a majority.
+        revision = int(nodes.resource_version)
+        # These reads need a majority.
         backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
+        of_backups = await backups.read_backup_findings(client, SystemClock().wall_ms(), revision) if has_leader else []
     except StatusError as error:
         what = f"the state of nodes and pods is unknown, because they cannot be read: {error.message}"
         return _Workload(findings=[ClusterFinding("workload_unknown", what, _AS_ON_CALL)])
     finally:
         await client.close()
-    found = _summary(nodes.items, pods.items, local, is_current=has_leader)
-    return replace(found, findings=[*found.findings, *of_refusals, *of_ingresses, *of_cloud], backups=backed_up)
+    found = _summary(nodes.items, pods.items, local, is_current=has_leader, revision=revision)
+    findings = [*of_backups, *found.findings, *of_refusals, *of_ingresses, *of_cloud]
+    return replace(found, findings=findings, backups=backed_up)
 
 
-def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | None, *, is_current: bool) -> _Workload:
+def _summary(
+    nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | None, *, is_current: bool, revision: int = 0
+) -> _Workload:
     """Count nodes and pods. Without a leader, no agent can report, so the stored states prove nothing."""
     from controlplane.rebalance.plan import concentrated  # it loads the scheduler, which other commands do not need
 
     on_node = Counter(pod.spec.nodeName for pod in pods)
+    unheard = {one.name: one for one in workload.of_unheard_nodes(nodes, revision)}
+    current = {node.metadata.name for node in nodes if is_current} - unheard.keys()
     rows = [
         NodeRow(
             node.metadata.name,
-            is_current and _condition(node, "Ready") == "True" and _condition(node, "Suspect") != "True",
-            node_status(node) if is_current else "Unknown",
+            node.metadata.name in current and node_serves(node),
+            node_status(node) if node.metadata.name in current else "Unknown",
             local.processes.pid(node.metadata.name) if local else None,
             on_node[node.metadata.name],
         )
         for node in sorted(nodes, key=lambda n: workload.natural(n.metadata.name))
     ]
-    silent = {node.metadata.name for node in nodes if node_is_silent(node)}
+    silent = {node.metadata.name for node in nodes if node_is_silent(node)} | unheard.keys()
     known = [pod for pod in pods if pod_is_finished(pod) or (is_current and pod.spec.nodeName not in silent)]
-    findings = [*workload.of_nodes(nodes), *workload.of_pods(pods, SystemClock().wall_ms())] if is_current else []
+    of_nodes = [*workload.of_nodes(nodes), *unheard.values()]
+    findings = [*of_nodes, *workload.of_pods(pods, SystemClock().wall_ms())] if is_current else []
     troubles = {pod: finding.status for finding in findings for pod in finding.pods}
     states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in known)
     states += Counter(Unknown=len(pods) - len(known))
@@ -341,7 +351,3 @@ def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | N
         risks=risks,
         silent=agent_endpoints(nodes),
     )
-
-
-def _condition(node: Node, kind: str) -> str:
-    return next((c.status for c in node.status.conditions if c.type == kind), "Unknown")

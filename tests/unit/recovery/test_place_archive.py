@@ -1,4 +1,4 @@
-"""The leader answers ``qd backup now`` with the present state of the place."""
+"""The leader reports the present state of the place, for ``qd backup now`` and after a restore."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
+import pytest
+
 from controlplane.base.clock import ManualClock
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.rand import SeededRand
 from controlplane.kube.backups import BackupRequests, BackupSettings, BackupStatus
 from controlplane.recovery import place_archive
 from controlplane.recovery.encryption import new_identity
 from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.place_archive import ArchivedReplica, PlaceArchive
+from tests.unit.node.virtual import VirtualClock
 from tests.unit.recovery.support import CLUSTER, NAME, T0_MS, FakeLog, InlineWorker, Life
 
 
@@ -45,3 +49,18 @@ async def test_a_backup_succeeds_as_soon_as_the_place_is_mounted(tmp_path, monke
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.mark.quick
+async def test_the_first_archived_revision_after_a_restore_is_reported_at_once(monkeypatch):
+    clock, write_status = VirtualClock(), AsyncMock()
+    monkeypatch.setattr(place_archive, "write_status", write_status)
+    archiver = Mock(revision=5, failure="", lag_s=lambda: 0.0)
+    archive = PlaceArchive(BackupSettings(), Mock(), Mock(), lambda: BackupStatus.of({}), clock=clock, rand=Mock())
+    reporting = asyncio.create_task(archive._report(archiver, Mock(failure="")))
+    for revision in (5, 6, 6 + RESTORE_REVISIONS, 7 + RESTORE_REVISIONS):
+        archiver.revision = revision
+        await clock.run_for(1)
+    reporting.cancel()
+    await asyncio.gather(reporting, return_exceptions=True)
+    assert [call.args[2].revision for call in write_status.call_args_list] == [5, 6 + RESTORE_REVISIONS]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -65,6 +66,16 @@ async def test_published_findings_and_the_leaders_findings_about_objects_reach_t
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_a_replica_reads_the_published_findings_when_it_starts() -> None:
+    clock = VirtualClock()
+    diagnosis = leader_with(list, clock)
+    stored = publish_request("address", [ClusterFinding("address_missing", "no holder", "Start one")])
+    diagnosis._backend.kv.range = AsyncMock(return_value=RangeResponse(kvs=[{"value": stored.value}]))
+    await run_for(diagnosis, clock, 0.1)
+    diagnosis.add_to(status := StatusResponse(name="r1"))
+    assert [one.cause for one in status.findings] == ["address_missing"]
 
 
 def leader_with(pods, clock: VirtualClock, callers=()) -> ReplicaDiagnosis:

@@ -10,7 +10,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.formats.text import printable
 from controlplane.client.backup_objects import CLAIMS, OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
 from controlplane.client.storage_objects import read
-from controlplane.kube.backup_health import gaps_of, problems_of, summary_of
+from controlplane.kube.backup_health import gaps_of, problems_of, summary_of, unknowns_of
 from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, moment_text, node_of, size_text, span_text
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.volume_history import ReplacedFiles, history_of
@@ -83,11 +83,14 @@ async def status(context: click.Context, output: str, check: bool) -> None:
         backups = await list_backups(client, state.plan.place_id)
         volumes = [one for one in await list_local_volumes(client) if claim_of(one)]
         claims = await list_objects(client, CLAIMS)
+        revision = int((await client.list(CLAIMS, limit=1)).resource_version)
     saved = {one.metadata.name for one in volumes if current_backup(one, backups) is not None}
     gaps = gaps_of(state, filter(None, (read(one, PersistentVolumeClaim) for one in claims)), saved)
     volumes = [one for one in volumes if _is_in(given_namespace(context), claim_of(one))]
     now_ms = SystemClock().wall_ms()
-    problems = [f"{one.what}. {one.remedy}" for one in (*problems_of(state, now_ms), *gaps)]
+    problems = [
+        f"{one.what}. {one.remedy}" for one in (*problems_of(state, now_ms), *unknowns_of(state, revision), *gaps)
+    ]
     current = [(volume, current_backup(volume, backups)) for volume in sorted(volumes, key=claim_of)]
     replaced = [(claim_of(volume), files) for volume, _ in current for files in history_of(volume).replaced]
     if output == "json":

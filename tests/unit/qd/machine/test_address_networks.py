@@ -76,6 +76,17 @@ class AddressStore:
         return [one.cause for one in published_in(await self.get_prefix(READ_ALL.key), 0)]
 
 
+async def test_an_outage_is_reported_again_after_a_restore_has_dropped_its_report() -> None:
+    """Regression: `qd status --check` passed for the rest of the outage."""
+    store = AddressStore()
+    watch = AddressWatch(store, "m1", unheld=lambda: ["192.0.2.100"])
+    for _ in range(3):
+        await watch.check()
+    store.values.clear()
+    await watch.check()
+    assert await store.causes() == ["address_missing"]
+
+
 @pytest.mark.parametrize("end", ["the address answers", "the address is removed"])
 async def test_a_lasting_outage_is_reported_once_and_withdrawn_by_any_machine(end: str) -> None:
     store, answers = AddressStore(), False
