@@ -189,7 +189,11 @@ def settle(server):
 
 
 def forecast(*words):
-    return json.loads(subprocess.check_output([Path(sys.executable).with_name("qd"), "forecast", "-ojson", *words]))
+    command = [Path(sys.executable).with_name("qd"), "forecast", "-ojson", *words]
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+    found = json.loads(done.stdout)
+    assert done.returncode == bool(found["unread"])  # a dump is incomplete if the cluster has no object of a kind
+    return found
 
 
 @pytest.mark.parametrize("seeds", BATCHES, ids=lambda seeds: f"from-{seeds[0]}")
