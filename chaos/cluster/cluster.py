@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -68,6 +68,8 @@ class TestCluster:
     #: The snapshot from which a lost control plane is restored.
     snapshot: Path | None = None
     snapshot_revision: int = 0
+    #: The revisions of a restore that a fault or its undo step has made, until the trial has marked it.
+    restored: Mapping[str, int] | None = None
     target: Target = DEFAULT_TARGET
     #: The value of the label ``app`` that chooses the observed pods instead of ``target``, or an empty string.
     app: str = ""

@@ -70,7 +70,8 @@ class RestoreLive(Fault):
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         plan = await run_in_thread(plan_of, Path(injection.args["snapshot"]))
         done = await restore_live(plan, cluster.driver.spec.endpoints, credentials=cluster.driver.credentials())
-        return {"restored": {"snapshot_revision": done.snapshot_revision, "revision": done.revision}}
+        cluster.restored = {"snapshot_revision": done.snapshot_revision, "revision": done.revision}
+        return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         """This fault needs no undo: the later writes are lost, and this is intended."""
@@ -114,7 +115,8 @@ class LoseControlPlane(Fault):
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        await restore(cluster, Path(undo.args["restore"]))
+        done = await restore(cluster, Path(undo.args["restore"]))
+        cluster.restored = {"snapshot_revision": done.snapshot_revision, "revision": done.revision}
 
 
 FAULTS: Final[tuple[Fault, ...]] = (Compact(), RestoreLive(), LoseControlPlane())

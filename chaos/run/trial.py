@@ -206,8 +206,7 @@ class Trial:
             raise
         if self.census is not None and REGISTRY[name].kills_containers:
             self.census.killed(injection.victims)
-        if restored := active.facts.pop("restored", None):
-            self.mark("restored", **restored, snapshot_began_ns=self.observed.get("snapshot_began_ns", 0))
+        self._mark_restore()
         for claim, seen_then in active.facts.pop("proved", {}).items():
             self.prove(claim, seen_then)
         for key, value in active.facts.items():
@@ -237,10 +236,16 @@ class Trial:
         if self.load is not None and self.load.fleet is not None:
             self.mark("healing", id=active.entry.id)
         await undo_entry(self.cluster, active.entry)
+        self._mark_restore()
         self.last_heal_s = self.now_s()
         if active in self.active:
             self.active.remove(active)
         self.mark("healed", id=active.entry.id, fault=fault.name, proof={**active.facts, **proof})
+
+    def _mark_restore(self) -> None:
+        if (restored := self.cluster.restored) is not None:
+            self.mark("restored", **restored, snapshot_began_ns=self.observed.get("snapshot_began_ns", 0))
+            self.cluster.restored = None
 
     def pod_changes(self) -> dict[str, Any]:
         """Compare the current pods with those at the beginning, except pods that had a reason to go."""

@@ -489,3 +489,17 @@ async def test_a_live_restore_without_a_result_is_marked_as_unconfirmed(
     assert rig.names() == ["fault", "restore-unconfirmed"]
     fault, unconfirmed = rig.marks()
     assert unconfirmed.detail == {"snapshot_revision": 7, "snapshot_began_ns": 0, "began_ns": fault.at_ns}
+
+
+@pytest.mark.quick
+async def test_healing_a_lost_control_plane_marks_its_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: only the action ``restore`` marked it, so after ``heal`` the judge reported lost writes."""
+    rig = Rig(tmp_path, allow=True)
+    rig.cluster.snapshot = tmp_path / "saved.qdsnap"
+    monkeypatch.setattr(REGISTRY["lose-control-plane"], "inject", AsyncMock(return_value={}))
+    restored = SimpleNamespace(snapshot_revision=7, revision=1_000)
+    monkeypatch.setattr("chaos.faults.state.restore", AsyncMock(return_value=restored))
+    with rig.recorder:
+        await rig.trial.undo(await rig.trial.inject("lose-control-plane", {}))
+    assert rig.names() == ["fault", "restored", "healed"]
+    assert rig.marks()[1].detail == {"snapshot_revision": 7, "revision": 1_000, "snapshot_began_ns": 0}
