@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,9 +26,19 @@ from controlplane.kube.objects import (
 )
 from controlplane.kube.pod_mobility import lost_mark
 from controlplane.kube.pod_states import unready_containers
+from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Node, NodeCondition, Pod
 
-__all__ = ["CrashOnsets", "natural", "needs_attention", "of_nodes", "of_pods", "of_unheard_nodes", "trouble_of"]
+__all__ = [
+    "CrashOnsets",
+    "natural",
+    "needs_attention",
+    "of_nodes",
+    "of_pods",
+    "of_replaced_nodes",
+    "of_unheard_nodes",
+    "trouble_of",
+]
 
 _NUMBER: Final = re.compile("[0-9]+")
 _NUMBER_DIGITS: Final = 20
@@ -87,6 +98,23 @@ def of_unheard_nodes(nodes: Iterable[Node], revision: int) -> Iterator[ClusterFi
             yield ClusterFinding("node_unknown", what, remedy, f"Node {name}", "Unknown", kind="Node", name=name)
 
 
+def of_replaced_nodes(nodes: Iterable[Node], pods: Iterable[Pod], now_ms: int) -> Iterator[ClusterFinding]:
+    """Yield the nodes that are missing, or newer than a pod with claims that is still starting on them. The join of a
+    reinstalled machine replaces its Node, and such a pod would otherwise count as a problem only later."""
+    created_s = {node.metadata.name: node.metadata.creationTimestamp.seconds for node in nodes}
+    names = {
+        pod.spec.nodeName
+        for pod in pods
+        if created_s.get(pod.spec.nodeName, math.inf) > pod.metadata.creationTimestamp.seconds
+        and claims_of(pod)
+        and not (pod_is_ready(pod) or pod_is_finished(pod) or needs_attention(pod, now_ms))
+    }
+    for name in sorted(names - {""}, key=natural):
+        what = "it is new or was deleted, and a pod has not found its volumes there yet"
+        remedy = "Try again in some seconds"
+        yield ClusterFinding("node_unknown", what, remedy, f"Node {name}", "Unknown", kind="Node", name=name)
+
+
 def _of_each_node(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
     for node in sorted(nodes, key=lambda node: natural(node.metadata.name)):
         conditions = {condition.type: condition for condition in node.status.conditions}
@@ -112,8 +140,9 @@ def _not_serving(node: Node, conditions: Mapping[str, NodeCondition]) -> Cluster
     elif ready.status == "False":
         remedy = f"{_DOCTOR}, and read the log of its {program}"
     else:
+        how = "" if has_kubelet(node) else " (`qd server`, or `systemctl start quarterdeck`)"
         remedy = (
-            f"Start its {program} again, or check the network between it and the control-plane replicas. If the "
+            f"Start its {program} again{how}, or check the network between it and the control-plane replicas. If the "
             f"machine is gone, run `qd delete node {node.metadata.name}`"
         )
         if not node_is_out_of_service(node):

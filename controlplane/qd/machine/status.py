@@ -334,8 +334,9 @@ def _summary(
     ]
     silent = {node.metadata.name for node in nodes if node_is_silent(node)} | unheard.keys()
     known = [pod for pod in pods if pod_is_finished(pod) or (is_current and pod.spec.nodeName not in silent)]
-    of_nodes = [*workload.of_nodes(nodes), *unheard.values()]
-    findings = [*of_nodes, *workload.of_pods(pods, SystemClock().wall_ms())] if is_current else []
+    now_ms = SystemClock().wall_ms()
+    of_nodes = [*workload.of_nodes(nodes), *unheard.values(), *workload.of_replaced_nodes(nodes, pods, now_ms)]
+    findings = [*of_nodes, *workload.of_pods(pods, now_ms)] if is_current else []
     troubles = {pod: finding.status for finding in findings for pod in finding.pods}
     states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in known)
     states += Counter(Unknown=len(pods) - len(known))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from controlplane.diagnosis.workload import CrashOnsets, of_nodes, of_pods
+from chaos.owner.advice import read_advice
+from controlplane.diagnosis.workload import CrashOnsets, of_nodes, of_pods, of_replaced_nodes
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers.objects import node
 from tests.unit.qd.console.rig import crashing, pod
@@ -35,6 +36,28 @@ def test_a_broken_pod_network_is_a_problem_of_a_ready_node_and_a_cordon_is_none(
     (found,) = of_nodes([degraded])
     assert str(found).startswith("Node m1: PodNetworkDegraded: UDP is dropped. Run `qd doctor`")
     assert not found.blocks_upgrade
+
+
+def test_the_remedy_for_a_silent_agent_names_the_command_that_starts_it() -> None:
+    silent = node("m4")
+    silent.status.conditions.add(type="Suspect", status="True")
+    (found,) = of_nodes([silent])
+    assert [one.line for one in read_advice(str(found), "m4")] == ["server"]
+
+
+def test_a_node_is_unknown_while_a_pod_waits_for_the_volumes_of_a_replaced_machine() -> None:
+    """Regression: `qd status --check` passed for some seconds after a reinstalled machine had lost its volumes."""
+    machine, waiting, now_ms = node("m1"), pod("db", "m1", ready=False), (START_S + 2) * 1000
+    waiting.metadata.creationTimestamp.seconds = START_S
+    machine.metadata.creationTimestamp.seconds = START_S + 1
+    assert list(of_replaced_nodes([machine], [waiting], now_ms)) == []
+    waiting.spec.volumes.add(name="data").volumeSource.persistentVolumeClaim.claimName = "data"
+    for nodes in ([], [machine]):
+        assert [one.about for one in of_replaced_nodes(nodes, [waiting], now_ms)] == ["Node m1"]
+    later_ms = now_ms + 60_000
+    assert (len(of_pods([waiting], later_ms)), list(of_replaced_nodes([machine], [waiting], later_ms))) == (1, [])
+    machine.metadata.creationTimestamp.seconds = START_S - 1
+    assert list(of_replaced_nodes([machine], [waiting], now_ms)) == []
 
 
 def test_a_crashing_pod_is_a_problem_also_in_the_moment_in_which_it_runs() -> None:
