@@ -266,8 +266,9 @@ test-clusters: setup-dev ## Run the tests that start processes and clusters
 	@$(PYTEST) -m "slow and not long" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS) $(SIM_FOLDERS) $(PROMISE_TESTS))
 
 test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7 (needs Go)
+## INSTALLED=off           only on 3.7
 	@current=$$($(BIN)/python -c 'from tools.bench.go_programs import current_etcd; print(current_etcd(None, str))') && \
-	for path in "$$PATH" "$${current%/*}:$$PATH"; do \
+	for path in $(if $(filter 0 off no,$(INSTALLED)),,"$$PATH") "$${current%/*}:$$PATH"; do \
 	  PATH=$$path $(PYTEST) -o faulthandler_timeout=0 tests/integration/test_etcd_mirror.py \
 	    tests/integration/test_etcd_bad_days.py tests/e2e/test_store_move.py tests/e2e/test_store_etcd.py \
 	    tests/e2e/test_local_undo.py tests/integration/test_backup.py || exit; \

@@ -413,7 +413,7 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
     "kubelet-diff": _rotating(_kubelet_diff, "", is_seeded=True),
     "agent-restarts": _rotating(_kubelet_diff, "restarts", is_seeded=True),
     "agent-upgrade": _rotating(_kubelet_diff, "upgrade", is_seeded=True),
-    "test-etcd": _rotating(_make, "test-etcd"),
+    "test-etcd": _rotating(_make, "test-etcd", "INSTALLED=off"),  # other steps run its tests on the installed etcd
     **{f"searches/{name}": _rotating(search, is_seeded=True) for name, search in _SEARCHES.items()},
     "searches/fuzz": _rotating(_make, "fuzz", "FUZZ_S=10", "ONLY="),  # atheris draws its own seed, and saves its input
     "calibration": _rotating(_make, "calibrate"),
