@@ -13,7 +13,6 @@ PyJWT is imported where it is used, because a replica must not wait for that imp
 from __future__ import annotations
 
 import asyncio
-import base64
 import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from controlplane.api.stored.encryption_at_rest import is_sealed
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.errors import Code
+from controlplane.base.formats.text import base64url
 from controlplane.base.security.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -32,7 +32,7 @@ from controlplane.store.keyspace import prefix_end
 if TYPE_CHECKING:
     import jwt
 
-__all__ = ["LIFE_S_MAX", "RS256", "TOKEN_KEYS", "RsaKey", "SigningKeys", "base64url", "end_revoked_keys"]
+__all__ = ["LIFE_S_MAX", "RS256", "TOKEN_KEYS", "RsaKey", "SigningKeys", "end_revoked_keys"]
 
 RS256: Final = "RS256"
 #: Maximum lifetime of a token that is not in a Secret.
@@ -48,11 +48,6 @@ _TOKEN_CHARS_MAX: Final = 64 * 1024
 _UNCHECKED_CLAIMS: Final[jwt.types.Options] = {
     "verify_aud": False, "verify_exp": False, "verify_iat": False, "verify_nbf": False,
 }  # fmt: skip
-
-
-def base64url(data: bytes) -> str:
-    """Encode bytes as JSON Web Tokens do."""
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 def _sortable(generation: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Decodes text from users, and escapes text for terminals and logs.
+"""Decodes text from users, escapes text for terminals and logs, and writes bytes as text for tokens.
 
 UTF-8 is read with or without a byte-order mark, whatever the locale is. UTF-16 is read only with a byte-order mark.
 Other encodings are refused, because a guess could silently store wrong characters.
@@ -6,6 +6,7 @@ Other encodings are refused, because a guess could silently store wrong characte
 
 from __future__ import annotations
 
+import base64
 import getpass
 import os
 import re
@@ -17,7 +18,7 @@ import webencodings
 
 from controlplane.base.errors import ConfigError
 
-__all__ = ["TextError", "decode_text", "printable", "read_secret", "read_text"]
+__all__ = ["TextError", "base64url", "decode_text", "printable", "read_secret", "read_text"]
 
 _NOT_TEXT: Final = "it is not UTF-8 text; save it as plain text in UTF-8"
 
@@ -112,3 +113,8 @@ def decode_text(data: bytes, name: str) -> str:
     if "\0" in text:  # ASCII text in UTF-16 without a mark is valid UTF-8, with a NUL in every second byte
         raise TextError(name, _NOT_TEXT)
     return text
+
+
+def base64url(data: bytes) -> str:
+    """Encode bytes as JSON Web Tokens do."""
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()

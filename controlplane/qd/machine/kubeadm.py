@@ -19,11 +19,11 @@ from typing import Any, Final
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from jwt.utils import base64url_encode
 
 from controlplane.api.access.bootstrap_tokens import NAMESPACE, SECRET_TYPE, BootstrapToken, secret_name
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
+from controlplane.base.formats.text import base64url
 from controlplane.base.rand import Rand
 from controlplane.base.security.identity import NODES
 from controlplane.base.security.revocations import Revocations
@@ -122,9 +122,9 @@ class KubeletTokens:
 
 def _signature(content: str, token: BootstrapToken) -> str:
     """Return a JSON Web Signature without its payload. kubeadm computes the same text, and compares the two."""
-    head = base64url_encode(json.dumps({"alg": "HS256", "kid": token.id}, separators=(",", ":")).encode())
-    digest = hmac.digest(token.secret.encode(), head + b"." + base64url_encode(content.encode()), "sha256")
-    return (head + b".." + base64url_encode(digest)).decode()
+    head = base64url(json.dumps({"alg": "HS256", "kid": token.id}, separators=(",", ":")).encode())
+    digest = hmac.digest(token.secret.encode(), f"{head}.{base64url(content.encode())}".encode(), "sha256")
+    return f"{head}..{base64url(digest)}"
 
 
 def _kubeconfig(endpoint: str, authorities: bytes) -> str:

@@ -13,7 +13,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
 from controlplane.api.access.token_algorithm import confirm_rs256, store_rs256
-from controlplane.api.access.token_keys import TOKEN_KEYS, base64url
+from controlplane.api.access.token_keys import TOKEN_KEYS
+from controlplane.base.formats.text import base64url
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from tests.unit.api.access.access_support import ALICE
