@@ -38,7 +38,10 @@ class AgentStatus(Controller):
             if not is_heard(contact, now_s, self._config):
                 continue
             verdict = judge(contact, now_s, self._config)
-            wanted = marked(node, verdict.health, reason=verdict.reason, evict=False, wall_ms=self.env.clock.wall_ms())
+            # After a restore, `qd status` waits for a write of each Node.
+            is_old = self._nodes.resource_version - int(node.metadata.resourceVersion) >= self._config.restore_revisions
+            wall_ms = self.env.clock.wall_ms()
+            wanted = marked(node, verdict.health, reason=verdict.reason, evict=False, wall_ms=wall_ms, restored=is_old)
             if wanted is None:
                 continue
             # Kubernetes' controller sets the taints, but it does not know the one of a Suspect node.

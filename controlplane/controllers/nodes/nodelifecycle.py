@@ -186,7 +186,8 @@ class NodeLifecycle(Controller):
             now_s,
             self._config,
             cut_off_s=self._cut_off_s,
-            revision=self._revision,
+            # Enough ordinary writes look like a restore too, and `qd status` then waits for a write of each Node.
+            revision=max(self._revision, self._nodes.resource_version),
             moved=self._moved,
             renewals=renewals,
             marked_alive=self._marked_alive,

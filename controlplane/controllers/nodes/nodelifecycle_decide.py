@@ -363,7 +363,7 @@ def decide(
 
     Args:
         cut_off_s: when most nodes were last down.
-        revision: the revision of the store when the current term began.
+        revision: a revision of the store from the current term.
         moved: whether agents may lack the new addresses of the replicas, if there was a restore.
         renewals: for each ready node without an agent, a time after which it has renewed its Lease.
         marked_alive: names of nodes for which :func:`is_marked_alive` is known to hold. This only saves time.

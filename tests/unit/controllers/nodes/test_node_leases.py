@@ -8,6 +8,7 @@ import pytest
 
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.errors import Code
+from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ConflictError, FencedError
 from controlplane.controllers.nodes.kubelet_lifecycle import KubeletLifecycle
@@ -20,6 +21,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import OpenSession, SessionReport
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
+from controlplane.store.snapshot import load, restored_state
 from tests.fakes.api import FakeApi
 from tests.unit.controllers import objects
 from tests.unit.controllers.frozen_caches import with_frozen_caches
@@ -76,6 +78,22 @@ async def test_a_returned_agent_keeps_its_pods_until_its_taint_is_removed() -> N
         await c.client.patch(Node, "a1", {"spec": {"taints": [taint]}})
         await c.live(5)
         assert not (await c.pod()).metadata.HasField("deletionTimestamp")
+
+
+@pytest.mark.quick
+async def test_a_heard_node_is_written_once_after_a_restore_without_the_lifecycle_controller() -> None:
+    """Regression: `qd status` called the node unknown for ever."""
+    async with leader(lifecycle=False) as c:
+        await c.add_agent("a1")
+        await c.live(5)
+        store = c.rig.replicas[0].store
+        state = load(store.snapshot())
+        store.restore(restored_state(state, revision_bump=RESTORE_REVISIONS, applied_index=store.applied_index))
+        await c.live(5)
+        version = (await c.client.get(Node, "a1")).metadata.resourceVersion
+        assert int(version) > RESTORE_REVISIONS
+        await c.live(5)
+        assert (await c.client.get(Node, "a1")).metadata.resourceVersion == version
 
 
 async def test_the_taints_follow_the_conditions_that_a_kubelet_posts() -> None:

@@ -464,6 +464,18 @@ async def test_a_restore_into_the_running_cluster_moves_no_replica_and_needs_no_
         assert await s.pods() == set()
 
 
+@pytest.mark.quick
+async def test_a_heard_node_is_written_again_after_as_many_writes_as_a_restore_skips() -> None:
+    """Regression: `qd status` called the nodes of a busy cluster unknown until the next election."""
+    async with ship(1, RESTORED) as s:
+        agents = await s.agents(1)
+        for _ in range(RESTORED.restore_revisions):
+            written = await s.rig.replicas[0].kv.put(PutRequest(key=b"busy"))
+        await s.pass_time(12.0, *agents)  # until the watch of the nodes gets a bookmark
+        assert int((await s.rig.client.get(Node, "n0")).metadata.resourceVersion) > written.header.revision
+        assert await s.node("n0") == ALIVE
+
+
 async def test_evictions_are_rate_limited_per_node() -> None:
     async with ship(1, LifecycleConfig(evictions_burst=2, evictions_per_s=2.0)) as s:
         agents = await s.agents(10)
