@@ -99,13 +99,14 @@ def of_unheard_nodes(nodes: Iterable[Node], revision: int) -> Iterator[ClusterFi
 
 
 def of_replaced_nodes(nodes: Iterable[Node], pods: Iterable[Pod], now_ms: int) -> Iterator[ClusterFinding]:
-    """Yield the nodes that are missing, or newer than a pod with claims that is still starting on them. The join of a
-    reinstalled machine replaces its Node, and such a pod would otherwise count as a problem only later."""
+    """Yield the nodes that are missing, or newer than the binding of a pod with claims that is still starting on them.
+    The join of a reinstalled machine replaces its Node, and such a pod would otherwise count as a problem only later.
+    """
     created_s = {node.metadata.name: node.metadata.creationTimestamp.seconds for node in nodes}
     names = {
         pod.spec.nodeName
         for pod in pods
-        if created_s.get(pod.spec.nodeName, math.inf) > pod.metadata.creationTimestamp.seconds
+        if created_s.get(pod.spec.nodeName, math.inf) > _bound_s(pod)
         and claims_of(pod)
         and not (pod_is_ready(pod) or pod_is_finished(pod) or needs_attention(pod, now_ms))
     }
@@ -113,6 +114,12 @@ def of_replaced_nodes(nodes: Iterable[Node], pods: Iterable[Pod], now_ms: int) -
         what = "it is new or was deleted, and a pod has not found its volumes there yet"
         remedy = "Try again in some seconds"
         yield ClusterFinding("node_unknown", what, remedy, f"Node {name}", "Unknown", kind="Node", name=name)
+
+
+def _bound_s(pod: Pod) -> int:
+    """When the pod got its node."""
+    scheduled_s = next((c.lastTransitionTime.seconds for c in pod.status.conditions if c.type == "PodScheduled"), 0)
+    return scheduled_s or pod.metadata.creationTimestamp.seconds
 
 
 def _of_each_node(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:

@@ -60,6 +60,16 @@ def test_a_node_is_unknown_while_a_pod_waits_for_the_volumes_of_a_replaced_machi
     assert list(of_replaced_nodes([machine], [waiting], now_ms)) == []
 
 
+def test_a_node_that_was_added_for_a_waiting_pod_is_not_unknown() -> None:
+    """Regression: the node counted as replaced whenever that pod was not ready."""
+    machine, waiting = node("m1"), pod("db", "m1", ready=False)
+    waiting.spec.volumes.add(name="data").volumeSource.persistentVolumeClaim.claimName = "data"
+    waiting.metadata.creationTimestamp.seconds = START_S
+    machine.metadata.creationTimestamp.seconds = START_S + 1
+    waiting.status.conditions.add(type="PodScheduled", status="True", lastTransitionTime={"seconds": START_S + 1})
+    assert list(of_replaced_nodes([machine], [waiting], (START_S + 2) * 1000)) == []
+
+
 def test_a_crashing_pod_is_a_problem_also_in_the_moment_in_which_it_runs() -> None:
     """Regression: it counted as Running."""
     looping = restarting(3, START_S + 60, is_running=True)
