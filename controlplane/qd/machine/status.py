@@ -171,7 +171,8 @@ async def read_status(
     # Ask the leader first, and then its followers, because a replica that is cut off has old objects.
     ranks = {e: (answer.name != leader, answer.leader != leader) for e, answer in answers.items() if answer}
     reachable = sorted(ranks, key=ranks.__getitem__)
-    objects = await _workload(reachable, local, credentials, leader is not None) if reachable else _Workload()
+    now_ms = max((answer.wall_ms for answer in heard), default=0)
+    objects = await _workload(reachable, local, credentials, leader is not None, now_ms) if reachable else _Workload()
     named = [replace(heard_of[r.client_endpoint], name=r.name) for r in replicas]
     silent = [r.metrics_endpoint if found.status is None else "" for r, found in zip(replicas, named, strict=True)]
     # The folder of a local cluster shows the states of its processes.
@@ -290,8 +291,10 @@ def _row(
 
 
 async def _workload(
-    endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None, has_leader: bool
+    endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None, has_leader: bool, now_ms: int
 ) -> _Workload:
+    """Read and judge the objects. The backups are judged at the replicas' time ``now_ms``, because the user's clock may
+    be wrong."""
     client = GrpcClient(endpoints, credentials=credentials, first=endpoints[0])
     try:
         nodes = await client.list(Node, serializable=True)
@@ -302,7 +305,7 @@ async def _workload(
         revision = int(nodes.resource_version)
         # These reads need a majority.
         backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
-        of_backups = await backups.read_backup_findings(client, SystemClock().wall_ms(), revision) if has_leader else []
+        of_backups = await backups.read_backup_findings(client, now_ms, revision) if has_leader else []
     except StatusError as error:
         what = f"the state of nodes and pods is unknown, because they cannot be read: {error.message}"
         return _Workload(findings=[ClusterFinding("workload_unknown", what, _AS_ON_CALL)])

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.quick
 @pytest.fixture(autouse=True)
 def replica(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> StatusResponse:
     """The answer of a leader that has just started, and has read no report yet."""
-    answer = StatusResponse(name="r1", leader="r1", term=1, pid=1)
+    answer = StatusResponse(name="r1", leader="r1", term=1, pid=1, wall_ms=SystemClock().wall_ms())
     store = MagicMock()
     store.__aenter__.return_value = rig.kv
     monkeypatch.setattr(status, "_ask", AsyncMock(return_value=ReplicaAnswer("r1", answer)))
@@ -94,6 +94,14 @@ def test_backups_that_are_known_to_be_off_are_not_unknown_too(rig: Rig) -> None:
 def test_backups_are_unknown_if_their_report_cannot_be_read(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "read_status", AsyncMock(side_effect=ApiError(Code.UNAVAILABLE, "no leader")))
     assert causes(rig) == ["backup_unknown"]
+
+
+def test_a_wrong_clock_of_the_user_makes_no_backup_overdue(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    enable(rig)
+    report(rig)
+    later_ms = SystemClock().wall_ms() + 600_000
+    monkeypatch.setattr(SystemClock, "wall_ms", lambda _: later_ms)
+    assert causes(rig) == []
 
 
 def test_stored_problems_show_once_before_and_after_a_replica_has_read_them(rig: Rig, replica: StatusResponse) -> None:
