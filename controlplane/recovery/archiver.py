@@ -32,7 +32,7 @@ from functools import partial
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.errors import QuarterdeckError
+from controlplane.base.errors import QuarterdeckError, StorageError
 from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.limits import MIB
@@ -265,7 +265,7 @@ class Archiver:
         positions += [_Position(s.index, s.term) for s in sorted(snapshots) if (s.term, s.index) > behind]
         found = next((position for position in positions if self._tail(position) is not None), None)
         if tip is not None and found is not positions[0]:
-            await self._worker.run(partial(self._repository.mark_end, tip))
+            await self._mark_end(tip)
         if found is None:
             self._note_gap(positions[0].index)
             return await self._begin_anew()
@@ -274,6 +274,13 @@ class Archiver:
         if tip is not None and found is not positions[0]:
             self._note_gap(tip.last)
         return found
+
+    async def _mark_end(self, tip: SegmentName) -> None:
+        """Only an audit needs the mark, so its failure must not keep new writes out of the archive."""
+        try:
+            await self._worker.run(partial(self._repository.mark_end, tip))
+        except StorageError as error:
+            log.warning("event=archive_end_not_marked url=%s error=%r", self._repository.url, str(error))
 
     def _note_gap(self, index: int) -> None:
         log.error("event=archive-gap url=%s behind_index=%d", self._repository.url, index)

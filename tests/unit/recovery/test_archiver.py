@@ -22,6 +22,7 @@ from controlplane.recovery import archiver, metrics
 from controlplane.recovery.archiver import Archiver
 from controlplane.recovery.backup_check import audit
 from controlplane.recovery.lost_quorum import TERM_BUMP
+from controlplane.recovery.names import ENDS
 from controlplane.recovery.object_store import BackupStorage, StoredObject, open_objects
 from controlplane.recovery.point_in_time import RestoredState, materialize
 from controlplane.recovery.repository import Repository
@@ -339,6 +340,25 @@ async def test_the_loss_of_the_last_segment_before_a_recovery_is_found(
     assert audit(life.repository, tmp_path).problems == []
     files[-1].unlink()
     assert audit(life.repository, tmp_path).problems == [f"the log has a gap: entries {last} to {last} are missing"]
+
+
+@pytest.mark.quick
+async def test_archiving_continues_if_the_end_of_the_earlier_log_cannot_be_marked(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    life = Life(tmp_path / "archive")
+    life.save()
+    life.archive(life.put(b"k").index, life.index)
+    life.put(b"never archived")
+    life.entries.clear()
+    life.no_op()
+    (life.root / str(NAME) / ENDS).touch()
+    rig = Rig(tmp_path, life)
+    async with rig.running():
+        life.put(b"after the gap")
+        await rig.passes(1)
+    assert rig.found().state_hash == life.store.state_hash()
+    assert "event=archive_end_not_marked" in caplog.text
 
 
 async def test_what_is_not_durable_is_not_archived(rig: Rig) -> None:
