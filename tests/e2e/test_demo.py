@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support import SLACK, WEB, Qd
+from tests.e2e.support import PATIENCE_S, SLACK, WEB, Qd
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -73,9 +74,9 @@ def test_one_screen_tells_the_three_promises_with_the_figures_of_the_report(demo
 def test_the_cluster_is_left_as_it_was(demo: Demo) -> None:
     # A busy machine answers late, so the test waits for the state.
     demo[0].wait_healthy()
+    wait_until(lambda: demo[0].status()["pods_ready"] == 6, PATIENCE_S)
     found = demo[0].status()
     assert [(node["name"], node["ready"]) for node in found["nodes"]] == [(f"node-{n}", True) for n in (1, 2, 3)]
-    assert found["pods_ready"] == 6
     demo[0].ok("snapshot", "save", "left.qdsnap")
     held = json.loads(demo[0].ok("snapshot", "inspect", "left.qdsnap", "-o", "json").stdout)["groups"]
     assert not [group for group in held if group["prefix"].startswith("/chaos")], "keys of the load were left"
@@ -111,4 +112,4 @@ def test_ctrl_c_in_the_middle_of_the_disaster_puts_the_control_plane_back(demo: 
     found = qd.status()
     assert found["leader"] is not None
     assert all(replica["healthy"] for replica in found["replicas"])
-    assert found["pods_ready"] == 6
+    wait_until(lambda: qd.status()["pods_ready"] == 6, PATIENCE_S)  # the pods are unknown until their agents are heard
