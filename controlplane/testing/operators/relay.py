@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -97,6 +98,7 @@ class OperatorRelay:
         self._watches: set[_Watch] = set()
         self._held: dict[str, asyncio.Event] = {}
         self._exchanges: set[asyncio.Task[Any]] = set()
+        self._listener: socket.socket | None = None
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0),
             timeout=aiohttp.ClientTimeout(),
@@ -108,10 +110,16 @@ class OperatorRelay:
 
     async def start(self) -> None:
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        await web.SockSite(self._runner, self._listener).start()
         self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
 
     async def stop(self) -> None:
+        if self._listener is not None:
+            # asyncio creates a connection's transport one turn after the accept, and fails if the server is closed.
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener = None
+            await asyncio.sleep(0)
         for task in self._exchanges:
             task.cancel()
         await asyncio.gather(*self._exchanges, return_exceptions=True)
