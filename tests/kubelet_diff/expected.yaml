@@ -23,6 +23,10 @@
   fields: Mode./(v/(configMap|secret|projected|downwardAPI)|var/run/secrets/).*
   when: ['^- .*=4([01]777 (.*)\n\+ .*=40755 \2|[23]777 (.*)\n\+ .*=42755 \3)$']
 
+- name: owner of a token
+  fields: Mode./(v/projected|var/run/secrets/).*token
+  when: ['^> \{debug: .*, as: \d+\}', '^- .*=100640 0:(\d+)\n\+ .*=100640 \d+:\1$']
+
 - name: subPath in a claim
   fields: Mode./v/(persistentVolumeClaim|ephemeral).*
   when: ['subPath: a/b', '^- .*=(4.)7.5 (.*)\n\+ .*=(\1)777 \2$']
@@ -104,6 +108,14 @@
 - name: status during termination
   fields: Status.state
   when: ['^> \{stop', '^<.* phase=(Running|Pending)', '^- .*=(waiting reason:(PodInit|ContainerCreat)|term).*\n\+ .*=waiting']
+
+- name: status during termination
+  fields: Condition.Initialized
+  when:
+  - '^> \{stop'
+  - '^< Runs init-\d events=.*SIG\w+ ended\n(.*\n)*< Runs sidecar-\d events=.*SIG\w+ ended'
+  - '\A(?![\s\S]*^< Status init-\d state=(?!terminated containerID exitCode:0 ))'
+  - '^- .*ContainersNotInitialized status:False\n\+ .*status:True'
 
 - name: status of a finished pod
   fields: *edited
