@@ -13,7 +13,9 @@ import errno
 import fcntl
 import itertools
 import logging
+import math
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -40,6 +42,7 @@ _SOURCE: Final = Path(__file__).with_name("keeper.py").read_bytes()
 _LOCK_RETRY_S, _QUICK_TRIES, _FROZEN_RETRY_S = 0.01, 100, 0.5
 #: The agent blocks for at most this long while the keeper starts a program.
 _ANSWER_S: Final = 30.0
+_CONTINUE_S: Final = 0.1
 
 
 class ContainerExit(NamedTuple):
@@ -78,19 +81,27 @@ class KeeperLink:
             self._abandon(self._socket)
         link = self._send(b"spawn", request, descriptors.values())
         link.settimeout(_ANSWER_S)
-        try:
-            text = link.recv(16)
-        except TimeoutError:
+        if not self._has_answered(link):
             # After this, either the answer has arrived, or the keeper fails to send it and kills the program.
             link.shutdown(socket.SHUT_RD)
             self._half_closed = link  # it still has to carry the request to keep the program
-            text = link.recv(16)
+        text = link.recv(16)
         if not text:
             self._abandon(link)
             raise OSError(errno.EPIPE, "the process qd-keeper has not answered; the next start replaces it")
         if (answer := int(text)) < 0:
             raise OSError(-answer, os.strerror(-answer))
         return answer
+
+    def _has_answered(self, link: socket.socket) -> bool:
+        """Wait for the keeper's answer. The keeper may be stopped meanwhile, so it gets SIGCONT again and again."""
+        answers = select.poll()
+        answers.register(link, select.POLLIN)
+        for _ in range(math.ceil(_ANSWER_S / _CONTINUE_S)):
+            if answers.poll(_CONTINUE_S * 1000):
+                return True
+            os.kill(self._pid, signal.SIGCONT)
+        return False
 
     def keep(self, pid: int, path: Path, memory_group: str) -> None:
         """Let the keeper write the end of a container's first process to a new exit file. Raises OSError."""

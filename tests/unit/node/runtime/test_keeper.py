@@ -188,14 +188,27 @@ if __name__"""
 
 
 async def test_an_answer_at_the_timeout_does_not_fail_the_next_start(new_agent, monkeypatch):
-    def time_out(link, size):
+    def time_out(_, link):
         patch.undo()
-        link.recv(size, socket.MSG_PEEK)
-        raise TimeoutError
+        link.recv(1, socket.MSG_PEEK)
+        return False
 
-    runtime, recv = await new_agent(), socket.socket.recv
+    runtime = await new_agent()
     with monkeypatch.context() as patch:
-        patch.setattr(socket.socket, "recv", lambda link, size: (time_out if link.gettimeout() else recv)(link, size))
+        patch.setattr(keeper_link.KeeperLink, "_has_answered", time_out)
         for code in (3, 4):
             info = await run(runtime, "sh", "-c", f"exit {code}", attempt=code)
             assert (await runtime.wait(info.id)).exit_code == code
+
+
+async def test_a_keeper_that_is_stopped_during_a_start_is_continued(new_agent, monkeypatch):
+    """Regression: the agent blocked for 30 s, so its node counted as dead, and its pods resolved no names."""
+    stopping = """
+def _spawn(*args, real=_spawn):
+    select.select([], [], [], 0.05)
+    os.kill(os.getpid(), _signal.SIGSTOP)
+    return real(*args)
+if __name__"""
+    monkeypatch.setattr(keeper_link, "_SOURCE", keeper_link._SOURCE.replace(b"if __name__", stopping.encode()))
+    runtime = await new_agent()
+    assert (await runtime.wait((await run(runtime, "sh", "-c", "exit 4")).id)).exit_code == 4
