@@ -64,7 +64,7 @@ async def _hit(
             await wait()
     finally:
         await trial.undo(active)
-    if not await cluster.replicas.until_caught_up(_RECOVERY_S, lambda: cluster.local.check_alive(NODES)):
+    if not await cluster.replicas.until_caught_up(_RECOVERY_S, lambda: cluster.driver.check_alive(NODES)):
         raise FaultError(f"{active.entry.injection.says}, and not every replica serves {_RECOVERY_S:g} s later")
     return bool(active.facts["processes_hit"])
 
