@@ -3,8 +3,9 @@
 A request starts at once if nobody of its priority level waits and there is room. Otherwise it waits in the queue of its
 flow, outside the event loop's own queue, where it can be ordered. There is room if three limits hold:
 
-- **Time.** The first steps of new requests take at most :data:`_STARTS_S` of one iteration of the loop. Raft's
-  messages, timers and heartbeats do not pass here, so they wait for one short iteration at most.
+- **Time.** The first steps of new requests take at most :data:`_STARTS_S` of one iteration of the loop, or a little
+  more on a busy loop. Raft's messages, timers and heartbeats do not pass here, so they wait for one short iteration at
+  most.
 - **Seats.** The number of executing requests follows the lag of the loop (``capacity``). Each priority level can
   always take its share of them, and borrows those that others leave free. Administrators can always take all.
 - **Memory.** Bodies and lists have a limit in bytes, for each flow and for the replica.
@@ -27,7 +28,7 @@ from itertools import count
 from typing import Final
 
 from controlplane.api.flow import metrics
-from controlplane.api.flow.capacity import Capacity
+from controlplane.api.flow.capacity import LAG_S_MAX, Capacity
 from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Ticket
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
 from controlplane.base.clock import Clock
@@ -47,6 +48,10 @@ WAIT_S_MAX: Final = 15.0
 #: The time, and the number of requests, that may start in one iteration of the loop. One request always may.
 _STARTS_S: Final = 0.001
 _STARTS_MAX: Final = 128
+#: A backlog's turn gets this share of the time that other work has taken since its previous turn, up to the maximum.
+#: Otherwise a busy loop would start its writes one by one, and each would pay for its own steps of Raft.
+_BUSY_SHARE: Final = 1 / 2
+_BUSY_STARTS_S_MAX: Final = LAG_S_MAX / 2
 #: If at most this many flows of a level have a backlog, the request of an idle flow does not wait for their gap.
 _FEW_FLOWS: Final = 8
 #: A flow with fewer seats than the first number is quiet. Quiet flows may exceed the limit of their level by the
@@ -123,6 +128,8 @@ class FlowControl:
         self._turn_s: float | None = None
         self._starts = 0
         self._gap = Gap()
+        #: When the first steps of the last turn should have ended. Infinite if that turn has left no backlog.
+        self._slice_end_s = math.inf
         self._recheck: asyncio.TimerHandle | None = None
         self._is_short_of_seats = False
         #: The request whose first step is being measured, and when that step began.
@@ -430,8 +437,10 @@ class FlowControl:
         if self._waiting_levels and self._gap.lasts(now_s):
             self._schedule_turn(now_s)
             return
+        slice_s = min(max(_STARTS_S, _BUSY_SHARE * (now_s - self._slice_end_s)), _BUSY_STARTS_S_MAX)
+        self._slice_end_s = math.inf
         woken, planned_s = 0, 0.0
-        while planned_s < _STARTS_S and woken < _STARTS_MAX and (ticket := self._next(now_s)) is not None:
+        while planned_s < slice_s and woken < _STARTS_MAX and (ticket := self._next(now_s)) is not None:
             turn = ticket.turn
             assert turn is not None
             self._dequeue(ticket)
@@ -443,6 +452,7 @@ class FlowControl:
         if woken:
             if any(level.waiting for level in self._waiting_levels):
                 self._gap.begin(now_s)
+                self._slice_end_s = now_s + planned_s
             self._schedule_turn(now_s)
         elif self._waiting_levels and self._recheck is None:
             self._recheck = asyncio.get_running_loop().call_later(_RECHECK_S, self._check_again)

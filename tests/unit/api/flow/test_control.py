@@ -2,6 +2,8 @@
 
 import asyncio
 import random
+import statistics
+from collections import Counter
 
 import pytest
 
@@ -88,6 +90,24 @@ async def test_reports_of_nodes_go_before_new_pods_and_lists_but_do_not_starve_t
     nodes = [user_named(f"system:node:n{number}", ["system:nodes"]) for number in range(300)]
     await asyncio.gather(*(send(ADMIN, new_work) for _ in range(300)), *(send(node, report) for node in nodes))
     assert 225 < order[:300].count(report) < 300
+
+
+@pytest.mark.parametrize(("other_work_s", "starts"), [(0, 1), (0.001, 3), (0.006, 4)])
+async def test_a_backlog_gets_longer_turns_on_a_busy_loop(replica, other_work_s, starts):
+    """Regression: a saturated leader started one write in each turn, so each pod paid for its own steps of Raft."""
+    iterations, iteration = Counter(), 0
+
+    async def send():
+        (await replica.flow.enter(replica.flow.classify(NOISY, PATCH))).close()
+        iterations[iteration] += 1
+        replica.clock.advance(0.0014)
+
+    backlog = asyncio.gather(*(send() for _ in range(200)))
+    while not backlog.done():
+        await asyncio.sleep(0)
+        replica.clock.advance(other_work_s)
+        iteration += 1
+    assert statistics.mode(iterations.values()) == starts
 
 
 async def test_the_leader_writes_even_if_its_level_has_no_seats(replica):
