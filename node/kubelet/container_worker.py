@@ -83,6 +83,9 @@ class ContainerWorker:
         # would interrupt its traffic.
         status, run = self._scope.pod.status, runs[-1]
         before, cause = _status_of(run, status), (stop_causes or {}).get(run.id)
+        reported = before.lastState.terminated
+        if view.last is not None and reported.reason == _RESET and reported.containerID.endswith(f"://{view.last.id}"):
+            view.last = replace(view.last, reason=_RESET)
         view.size = self._allocated
         view.is_unhealthy, self._is_replaced = cause == "unhealthy", cause == "replaced"
         if run.state is not ContainerState.RUNNING:

@@ -115,6 +115,22 @@ async def test_the_next_agent_continues_the_back_off(machine):
     assert [round(b - a) for a, b in itertools.pairwise(times)] == [0, 1, 2, 4, 8, 16, 32, 64]
 
 
+@pytest.mark.parametrize("failures", [1, 2])
+async def test_the_next_agent_reports_the_same_last_state_after_a_restart_of_all_containers(machine, failures):
+    pod = make_pod("a")
+    pod.spec.containers[0].restartPolicy = "Always"
+    codes = {"operator": "In", "values": [42]}
+    pod.spec.containers[0].restartPolicyRules.add(action="RestartAllContainers", exitCodes=codes)
+    machine.runtime.exit_of = lambda _, run: (42, 1)[run] if run < failures else None
+    await machine.assigned(pod)
+    await machine.clock.run_for(30)
+    before = machine.reports[UID].status
+    assert before.containerStatuses[0].lastState.terminated.reason == ("RestartingAllContainers", "Error")[failures - 1]
+    await machine.agent_returns()
+    await machine.assigned(pod)
+    assert machine.reports[UID].status == before
+
+
 @pytest.mark.parametrize("probe", ["startupProbe", "readinessProbe"])
 async def test_after_an_upgrade_the_results_of_probes_come_from_the_api(machine, monkeypatch, probe):
     pod = make_pod("a")
