@@ -31,6 +31,8 @@ from tools.bench.go_programs import current_kubernetes
 #: Both sides have races. So an agent agrees if it does so in one of this many plays. A broken rule always counts.
 _PLAYS = 3
 _UNEXPLAINED = "unexplained"
+#: On two saturated cores, the start of an agent can take longer than the 10 s for which a pod waits for DNS.
+_JOBS, _RESTART_JOBS = 24, 12
 
 
 def _cases(text):
@@ -49,10 +51,12 @@ def _arguments():
     add("--release", choices=releases.RELEASES, default="", help="the agents begin with this release")
     add("--record", action="store_true", help=f"shrink differences into {recorded.FOLDER}; renew the answers of files")
     add("--quick", action="store_true", help="play only once, so that races are reported")
-    add("--jobs", type=int, default=24, help="number of histories that play at a time (default: 24)")
+    add("--jobs", type=int, help=f"histories that play at a time (default: {_JOBS}, or {_RESTART_JOBS} with restarts)")
     add("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     options.cases = [one for some in options.cases for one in some] or parser.error("END is not included in a range")
+    if options.jobs is None:
+        options.jobs = _RESTART_JOBS if options.faults == "restarts" else _JOBS
     if not 1 <= options.jobs <= 80:
         parser.error("--jobs must be between 1 and 80, because a node takes only 110 pods")
     # A pod that an earlier release has started keeps the differences of that release, so only the rules judge it.
