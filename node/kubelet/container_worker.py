@@ -83,13 +83,12 @@ class ContainerWorker:
         # would interrupt its traffic.
         status, run = self._scope.pod.status, runs[-1]
         before, cause = _status_of(run, status), (stop_causes or {}).get(run.id)
-        reported = before.lastState.terminated
-        if view.last is not None and reported.reason == _RESET and reported.containerID.endswith(f"://{view.last.id}"):
+        if view.last is not None and _was_reset(view.last, status):
             view.last = replace(view.last, reason=_RESET)
         view.size = self._allocated
         view.is_unhealthy, self._is_replaced = cause == "unhealthy", cause == "replaced"
         if run.state is not ContainerState.RUNNING:
-            if before.state.HasField("waiting") and before.lastState.terminated.reason == _RESET:
+            if _was_reset(run, status):
                 self.reset()
             elif before.state.waiting.reason == _BACK_OFF:
                 view.waiting_reason, view.waiting_message = _BACK_OFF, before.state.waiting.message
@@ -376,6 +375,12 @@ def _is_unstarted(run: ContainerInfo) -> bool:
 
 def _lasted_s(run: ContainerInfo) -> float:
     return (run.finished_at_ms - (run.started_at_ms or run.created_at_ms)) / 1000
+
+
+def _was_reset(run: ContainerInfo, status: PodStatus) -> bool:
+    """Return whether a restart of all containers has made a run obsolete. The runtime does not know that."""
+    ends = (one.lastState.terminated for one in (*status.initContainerStatuses, *status.containerStatuses))
+    return any(one.reason == _RESET and one.containerID.endswith(f"://{run.id}") for one in ends)
 
 
 def _status_of(run: ContainerInfo, status: PodStatus) -> ContainerStatus:

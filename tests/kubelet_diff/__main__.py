@@ -31,7 +31,7 @@ from tools.bench.go_programs import current_kubernetes
 #: Both sides have races. So an agent agrees if it does so in one of this many plays. A broken rule always counts.
 _PLAYS = 3
 _UNEXPLAINED = "unexplained"
-#: On two saturated cores, the start of an agent can take longer than the 10 s for which a pod waits for DNS.
+#: The histories that play at a time. On saturated cores, a restart can take longer than a pod waits for DNS (10 s).
 _JOBS, _RESTART_JOBS = 24, 12
 
 

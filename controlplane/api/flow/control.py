@@ -3,9 +3,9 @@
 A request starts at once if nobody of its priority level waits and there is room. Otherwise it waits in the queue of its
 flow, outside the event loop's own queue, where it can be ordered. There is room if three limits hold:
 
-- **Time.** The first steps of new requests take at most :data:`_STARTS_S` of one iteration of the loop, or a little
-  more on a busy loop. Raft's messages, timers and heartbeats do not pass here, so they wait for one short iteration at
-  most.
+- **Time.** The first steps of new requests take at most :data:`_STARTS_S` of one iteration of the loop, or
+  :data:`_BUSY_STARTS_S_MAX` on a busy loop. Raft's messages, timers and heartbeats do not pass here, so they wait for
+  one short iteration at most.
 - **Seats.** The number of executing requests follows the lag of the loop (``capacity``). Each priority level can
   always take its share of them, and borrows those that others leave free. Administrators can always take all.
 - **Memory.** Bodies and lists have a limit in bytes, for each flow and for the replica.
@@ -49,7 +49,7 @@ WAIT_S_MAX: Final = 15.0
 _STARTS_S: Final = 0.001
 _STARTS_MAX: Final = 128
 #: A backlog's turn gets this share of the time that other work has taken since its previous turn, up to the maximum.
-#: Otherwise a busy loop would start its writes one by one, and each would pay for its own steps of Raft.
+#: Otherwise a busy loop would start its writes one by one, and each write would need its own round of Raft.
 _BUSY_SHARE: Final = 1 / 2
 _BUSY_STARTS_S_MAX: Final = LAG_S_MAX / 2
 #: If at most this many flows of a level have a backlog, the request of an idle flow does not wait for their gap.
@@ -128,7 +128,7 @@ class FlowControl:
         self._turn_s: float | None = None
         self._starts = 0
         self._gap = Gap()
-        #: When the first steps of the last turn should have ended. Infinite if that turn has left no backlog.
+        #: The estimated end of the first steps of the last turn. Infinite if that turn has left no backlog.
         self._slice_end_s = math.inf
         self._recheck: asyncio.TimerHandle | None = None
         self._is_short_of_seats = False

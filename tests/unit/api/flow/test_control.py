@@ -94,7 +94,7 @@ async def test_reports_of_nodes_go_before_new_pods_and_lists_but_do_not_starve_t
 
 @pytest.mark.parametrize(("other_work_s", "starts"), [(0, 1), (0.001, 3), (0.006, 4)])
 async def test_a_backlog_gets_longer_turns_on_a_busy_loop(replica, other_work_s, starts):
-    """Regression: a saturated leader started one write in each turn, so each pod paid for its own steps of Raft."""
+    """Regression: a saturated leader started one write in each turn, so each needed its own round of Raft."""
     iterations, iteration = Counter(), 0
 
     async def send():

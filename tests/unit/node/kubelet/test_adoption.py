@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Container, ContainerState, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments
 from node.kubelet.probes import ProbeResult
 from node.layout import Layout
@@ -129,6 +129,29 @@ async def test_the_next_agent_reports_the_same_last_state_after_a_restart_of_all
     await machine.agent_returns()
     await machine.assigned(pod)
     assert machine.reports[UID].status == before
+
+
+@pytest.mark.parametrize("saved_run", [0, 1])
+async def test_a_restart_of_all_containers_marks_only_the_run_that_it_has_ended(machine, saved_run):
+    """A container also waits until its next run is saved, or while the next agent cannot reach the sandbox."""
+    pod = make_pod("a", restart_policy="Never")
+    pod.spec.containers[0].restartPolicy = "Never"
+    codes = {"operator": "In", "values": [42]}
+    pod.spec.containers[0].restartPolicyRules.add(action="RestartAllContainers", exitCodes=codes)
+    machine.runtime.exit_of = lambda _, run: None if run else 42
+    await machine.assigned(pod)
+    await machine.clock.run_for(30)
+    await machine.pods.abandon()
+    saved = Pod.FromString(machine.layout.pod_manifest(UID).read_bytes())
+    saved.status.containerStatuses[0].containerID = f"process://main-{saved_run}"
+    saved.status.containerStatuses[0].state.CopyFrom(ContainerState(waiting={"reason": "ContainerCreating"}))
+    machine.layout.pod_manifest(UID).write_bytes(saved.SerializeToString())
+    machine.runtime.end("main-1", 0)
+    await machine.agent_returns()
+    await machine.assigned(pod)
+    status = machine.reports[UID].status
+    assert (status.phase, len(machine.starts())) == ("Succeeded", 2)
+    assert status.containerStatuses[0].lastState.terminated.reason == "RestartingAllContainers"
 
 
 @pytest.mark.parametrize("probe", ["startupProbe", "readinessProbe"])
