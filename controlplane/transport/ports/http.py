@@ -46,6 +46,8 @@ log = logging.getLogger("quarterdeck.http")
 _server_log = logging.getLogger("quarterdeck.http.server")
 _server_log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
+#: The status of a request whose client has disconnected, as in nginx. It is never sent.
+_CLIENT_LEFT = 499
 _CHECK_TIMEOUT_S = 3.0
 #: Maximum time between the end of one request and the complete head of the next, on one connection. Protects against
 #: idle and slow clients.
@@ -378,6 +380,21 @@ async def _hide_workloads(
     return response
 
 
+@web.middleware
+async def _end_quietly(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    """Log no error if a handler writes to a client that has just disconnected. aiohttp cancels the handler only in a
+    later iteration of the loop."""
+    try:
+        return await handler(request)
+    except ConnectionError:
+        if request.transport is not None and not request.transport.is_closing():
+            raise
+        log.debug("event=client_gone path=%s", request.path)
+        return web.Response(status=_CLIENT_LEFT)
+
+
 def name_caller(request: web.BaseRequest, user: str) -> None:
     """Tell the port which authenticated user has sent a request, so that all connections of a user count together."""
     transport = request.transport
@@ -448,6 +465,7 @@ def _is_our_own(origin: str, request: web.Request) -> bool:
 async def set_up_runner(app: web.Application) -> web.AppRunner:
     """Prepare an application without binding a port. The runner's server also accepts :class:`Framing` transports."""
     app.on_response_prepare.append(_note_upgrade)
+    app.middlewares.insert(0, _end_quietly)
     # Cancel a handler when its client has disconnected. Otherwise an idle watch would never notice.
     runner = web.AppRunner(
         app,

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import ConfigError
@@ -95,3 +96,24 @@ async def test_a_connection_ends_with_the_certificate_that_let_it_in(tmp_path: P
         await reader.read()
     writer.close()
     await server.stop()
+
+
+@pytest.mark.provokes("another server")
+@pytest.mark.parametrize("has_client_left", [True, False])
+async def test_a_broken_connection_is_logged_as_an_error_unless_it_is_the_clients(caplog, has_client_left):
+    """Regression: a watch that lost its permission just as its client left logged a traceback."""
+
+    async def stream(request):
+        response = web.StreamResponse()
+        await response.prepare(request)
+        if has_client_left:
+            request.transport.close()
+        await response.write(b"last event")
+        raise ConnectionResetError("another server has closed its connection")
+
+    server = ObservabilityServer("127.0.0.1:0", {}, routes=[web.get("/stream", stream)])
+    await server.start()
+    with pytest.raises(aiohttp.ClientError):
+        await get(f"http://127.0.0.1:{server.port}/stream")
+    await server.stop()
+    assert any(record.exc_info for record in caplog.records) is not has_client_left
