@@ -244,7 +244,7 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         name = request.image.image
         if name in self.pull_errors:
             await context.abort(grpc.StatusCode.UNKNOWN, self.pull_errors[name])
-        self.images[name] = cri.Image(id=f"sha256:{name}")
+        self.images[name] = cri.Image(id=f"sha256:{name}", repo_tags=[name])
         return cri.PullImageResponse(image_ref=f"sha256:{name}")
 
     async def ListImages(self, request: Any, context: Any) -> cri.ListImagesResponse:
