@@ -18,7 +18,7 @@ After each step, it compares what the containers see, the order of their starts,
 pod's status, and its endpoints. It ignores Events, times and the wording of messages. Both sides have races, so an
 agent agrees if it does so in one of three plays. [Runtimes](runtimes.md#differences-that-we-keep) lists what remains.
 The last run of 1,000 new seeds found five unknown differences, so expect more.
-Two idle cores play about 20 histories a minute. Beside other work,
+Two idle cores play about 20 histories a minute, or 10 with `FAULTS=restarts`. Beside other work,
 starved containers fail their probes, and so cause false reports.
 
 `FAULTS=restarts` kills and stops the agents meanwhile, and `FAULTS=upgrade` upgrades them from the last release. In no
