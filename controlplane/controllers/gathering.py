@@ -1,10 +1,12 @@
 """Delay reconciles that are not urgent, so that each one handles many changes of pods.
 
 Such a reconcile examines all pods of its object and usually ends with a write. One reconcile for each changed pod would
-cost more than the changes themselves. So there are two delays, and the longer one applies:
+cost more than the changes themselves. So there are three delays, and the longest one applies:
 
 - An object with many pods waits in proportion to their number.
 - All objects of a controller share a rate. It has a large burst, so it has no effect in a quiet cluster.
+- While writes are slow, an object waits in proportion to its ready pods. A saturated leader then spends its time on
+  starting pods, and an object with few ready pods still hardly waits.
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ _BURST: Final = 100
 #: a thousand large objects would leave the leader no time to store the statuses of their pods.
 _SHARED_DELAY_S_MAX, _LARGE_SHARED_DELAY_S_MAX = 2.0, 10.0
 _SHARED_DELAY_S_PER_READY_POD: Final = 0.2
+#: After a slower write, each ready pod delays the next reconciles by that write's time, within the limits above.
+_SLOW_WRITE_S: Final = 0.05
+_SLOW_WRITE_COUNTS_FOR_S: Final = 10.0
 
 
 def delay_for_size_s(pods: int) -> float:
@@ -46,6 +51,8 @@ class Gathering:
         self._clock = clock
         #: When the shared rate allows the next reconcile.
         self._free_s = float("-inf")
+        self._s_per_ready_pod = 0.0
+        self._slowed_until_s = float("-inf")
         self._waiting: set[str] = set()
 
     def is_waiting(self, key: str) -> bool:
@@ -60,13 +67,21 @@ class Gathering:
         self._free_s = min(self._free_s, now_s + _LARGE_SHARED_DELAY_S_MAX)
         self._waiting.add(key)
         shared_s = min(self._free_s - now_s, max(_SHARED_DELAY_S_MAX, _SHARED_DELAY_S_PER_READY_POD * ready))
-        return max(shared_s, delay_for_size_s(pods))
+        is_slowed = now_s < self._slowed_until_s
+        slowed_s = min(self._s_per_ready_pod * ready, _LARGE_SHARED_DELAY_S_MAX) if is_slowed else 0.0
+        return max(shared_s, slowed_s, delay_for_size_s(pods))
 
     def begin(self, key: str) -> None:
         """Note that a reconcile of the key begins."""
         self._waiting.discard(key)
 
+    def note_write(self, took_s: float) -> None:
+        """Note how long the writes of a reconcile have taken."""
+        self._s_per_ready_pod = min(took_s, _SHARED_DELAY_S_PER_READY_POD) if took_s > _SLOW_WRITE_S else 0.0
+        self._slowed_until_s = self._clock.monotonic() + _SLOW_WRITE_COUNTS_FOR_S
+
     def clear(self) -> None:
         """Start a new term: the plans from before it were not enqueued."""
         self._free_s = float("-inf")
+        self._s_per_ready_pod = 0.0
         self._waiting.clear()

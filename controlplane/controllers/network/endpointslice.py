@@ -58,7 +58,7 @@ class EndpointSliceController(Controller):
         self._nodes = env.caches.of(Node)
         self._slices = env.caches.of(EndpointSlice)
         self._expectations = Expectations(env.clock)
-        #: Service → the numbers of its pods and of its ready pods at the last reconcile.
+        #: Service → the numbers of its pods and of its endpoints that stayed ready at the last reconcile.
         self._sizes: dict[str, tuple[int, int]] = {}
         self._gathering = Gathering(env.clock)
         self._services.add_index(_BY_SELECTOR, _a_selected_label)
@@ -87,8 +87,9 @@ class EndpointSliceController(Controller):
         # A pod without an address has no endpoint.
         before, after = (set(self._services_of(pod)) if pod and pod.status.podIP else set() for pod in (old, new))
         takes_traffic = new is not None and bool(after) and _takes_traffic(new)
+        keeps_address = old is not None and new is not None and old.status.podIP == new.status.podIP
         for key in sorted(before | after):
-            if key in before and not (key in after and takes_traffic):  # traffic may go to a pod that cannot take it
+            if key in before and not (key in after and takes_traffic and keeps_address):  # traffic may get lost
                 self.enqueue(key, delay_for_size_s(self._sizes.get(key, (0, 0))[0]))
             else:
                 self._gather(key)
@@ -137,10 +138,11 @@ class EndpointSliceController(Controller):
         seen = self._expectations.wait_s(key) is None
         slices = self._slices.by_index(BY_SERVICE, key)
         pods = self._selected(service)
-        ready = (pod for pod in pods if _takes_traffic(pod))
-        self._sizes[key] = len(pods), sum(one.conditions.ready for slice_ in slices for one in slice_.endpoints)
-        has_healthy_pod = any(map(node_relays, filter(None, (self._nodes.get(pod.spec.nodeName) for pod in ready))))
-        parts = decide(service, pods, self._nodes.get, node_relays if has_healthy_pod else _may_relay, slices)
+        nodes = (self._nodes.get(pod.spec.nodeName) for pod in pods if _takes_traffic(pod))
+        healthy = sum(map(node_relays, filter(None, nodes)))
+        published = sum(one.conditions.ready for slice_ in slices for one in slice_.endpoints)
+        self._sizes[key] = len(pods), min(published, healthy)
+        parts = decide(service, pods, self._nodes.get, node_relays if healthy else _may_relay, slices)
         plan = await run_cooperatively(parts, self.env.clock)
         creations = plan.create if seen else ()
         for slice_ in creations:
@@ -151,7 +153,11 @@ class EndpointSliceController(Controller):
             *(self.env.client.update(s) for s in plan.update),
             *(self.env.client.discard(EndpointSlice, s.metadata) for s in plan.delete),
         ]
-        for outcome in await asyncio.gather(*writes, return_exceptions=True):
+        began_s = self.env.clock.monotonic()
+        outcomes = await asyncio.gather(*writes, return_exceptions=True)
+        if writes:
+            self._gathering.note_write(self.env.clock.monotonic() - began_s)
+        for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
         return self._expectations.wait_s(key)
