@@ -33,6 +33,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from controlplane.base.event_loop import gaps
 from controlplane.base.files.directories import unmount_below
 from controlplane.qd.local_cluster.faults.hosts import missing
 from tests.durations import ROOT, Tiers, file_of
@@ -118,6 +119,12 @@ def _unmount_temporary_files(tmp_path_factory: pytest.TempPathFactory) -> Iterat
     """Remove the mounts that killed agents leave. Later runs of pytest would fail when they delete the folder."""
     yield
     unmount_below(tmp_path_factory.getbasetemp())
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Modules that mypyc has compiled pass on a cancellation with a deprecated call, which must not become an error."""
+    if gaps.__file__.endswith(".so"):
+        config.addinivalue_line("filterwarnings", r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -31,7 +31,7 @@ from controlplane.client.etcd_client import Acknowledged, Failed
 from controlplane.pb.etcd.rpc_pb2 import Compare, PutRequest, RequestOp, TxnRequest
 from tests.integration.hosted_fleet import Fleet, Replica, fleet_on_hosts
 
-# Every run of CI has these tests in `make test-native`. Only their repetition on interpreted modules is long.
+# `make test-native` runs these tests too, on the compiled modules.
 pytestmark = [pytest.mark.hosts, pytest.mark.long]
 
 _NETWORK = 20

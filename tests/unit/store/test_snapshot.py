@@ -253,6 +253,7 @@ def test_a_huge_remembered_reply_is_saved_and_loaded(
     assert b"".join(through_a_file(driver.store, tmp_path / "file").snapshot()) == driver.snapshot()
 
 
+@pytest.mark.interpreted  # the test replaces a constant
 def test_a_file_may_contain_empty_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controlplane.store.snapshot._CHUNK_BYTES", 1)
     driver = filled()
