@@ -48,9 +48,9 @@ def _renew(stage: Stage, writes: int, *, user: str = "") -> list[list[object]]:
 
 @pytest.mark.parametrize("user", ["", "simulator"])
 def test_renewals_at_all_replicas_share_one_entry_for_each_heartbeat(user: str) -> None:
-    """With one user, the number of entries depends on the random times, so the limit is for all seeds together."""
+    """With one user, a seed gives one to two entries for each heartbeat. So the limit is for many seeds together."""
     entries, heartbeats = 0, 0.0
-    for seed in range(1, 13):
+    for seed in range(1, 49):
         with _stage(seed) as stage:
             engine = stage.leader().core.engine
             first, began = engine.last_index, stage.now
