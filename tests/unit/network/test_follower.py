@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from controlplane.network.follower import PodNetwork
 from controlplane.network.plan import ADDRESS_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from tests.fakes.api import FakeApi
+from tests.fakes.threads import run_thread_jobs_inline
 from tests.unit.network.follower_support import FakeMachine
 from tests.unit.network.plan_support import CLUSTER, node
 
@@ -45,10 +46,7 @@ class Rig:
 
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    async def at_once(function: Callable[..., Any], *arguments: Any) -> Any:
-        return function(*arguments)
-
-    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    run_thread_jobs_inline(monkeypatch)
     monkeypatch.setattr("controlplane.network.follower._PAUSE_S", 0)
     made = Rig(tmp_path)
     running = asyncio.create_task(made.network.run())

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -19,6 +18,7 @@ from controlplane.network.plan import filter_rules
 from node.dns.dns_server import DnsServer
 from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, follow_kubelet, main
 from tests.fakes.api import FakeApi
+from tests.fakes.threads import run_thread_jobs_inline
 from tests.unit.network.follower_support import FakeMachine
 from tests.unit.network.plan_support import CLUSTER, node
 from tests.unit.node.proxy.table_support import endpoint_slice
@@ -50,11 +50,8 @@ class Rig:
 
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    async def at_once(function: Callable[..., Any], *arguments: Any) -> Any:
-        return function(*arguments)
-
     made = Rig(tmp_path)
-    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    run_thread_jobs_inline(monkeypatch)
     monkeypatch.setattr("controlplane.network.commands.run_program", made.nft)
     monkeypatch.setattr(DnsServer, "start", made.start_dns)
     assert made.network.why_not_ready()

@@ -17,6 +17,7 @@ from controlplane.node_views.node_view import NodeView
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from node.policy.enforcer import PolicyEnforcer
 from node.policy.mechanisms import Mechanisms
+from tests.fakes.threads import run_thread_jobs_inline
 from tests.unit.api.support import Cluster
 from tests.unit.node.ingress.support import Api
 from tests.unit.node.policy.support import app, manifest, running
@@ -73,6 +74,7 @@ class Rig(Api):
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     rig = Rig(await Cluster().start(), tmp_path)
+    run_thread_jobs_inline(monkeypatch)
     monkeypatch.setattr("controlplane.network.commands.run_program", rig.nft)
     await rig.start_pod(running("db", "10.0.0.1"))
     task = asyncio.create_task(run_until_first(rig.view.run(), rig.enforcer.run()))
