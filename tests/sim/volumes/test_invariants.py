@@ -72,17 +72,17 @@ async def _returns_at_once(*_arguments):
 @pytest.mark.parametrize(
     ("invariant", "first", "target", "bug"),
     [
-        (1, 48, f"{_BACKUPS}.failover._is_in_maintenance", lambda _: False),
-        (1, 14, f"{_BACKUPS}.restores.VolumeRestores._why_cancelled", lambda *_: ""),
-        (2, 4, "node.backup.fence.FENCE_S", 1_000),
-        (3, 4, "controlplane.kube.volume_history.ReplacedFiles.losses", lambda _: iter(())),
+        (1, 60, f"{_BACKUPS}.failover._is_in_maintenance", lambda _: False),
+        (1, 26, f"{_BACKUPS}.restores.VolumeRestores._why_cancelled", lambda *_: ""),
+        (2, 8, "node.backup.fence.FENCE_S", 1_000),
+        (3, 5, "controlplane.kube.volume_history.ReplacedFiles.losses", lambda _: iter(())),
         (4, 35, f"{_BACKUPS}.saves.VolumeSaves.is_slow", lambda *_: False),
-        (5, 2, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
-        (6, 5, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
+        (5, 5, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
+        (6, 19, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
         (6, 1, "controlplane.qd.procedures.volumes.orders.follow_orders", _returns_at_once),
-        (6, 4, "controlplane.qd.procedures.volumes.choice.earlier_volumes", lambda *_: []),
-        (6, 4, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
-        ("pauses", 2, f"{_BACKUPS}.saves.workloads_of", lambda _: set()),
+        (6, 7, "controlplane.qd.procedures.volumes.choice.earlier_volumes", lambda *_: []),
+        (6, 7, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
+        ("pauses", 3, f"{_BACKUPS}.saves.workloads_of", lambda _: set()),
     ],
 )
 def test_the_simulator_finds_a_planted_bug(invariant, first, target, bug, monkeypatch):

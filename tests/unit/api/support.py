@@ -25,7 +25,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
-__all__ = ["Cluster", "config_map", "node", "pod", "service", "within"]
+__all__ = ["Cluster", "bootstrap", "config_map", "node", "pod", "service", "within"]
 
 _EVERYTHING = etcd.RangeRequest(key=b"\0", range_end=b"\0")
 _stored_roles: list[etcd.RequestOp] = []
@@ -87,6 +87,14 @@ async def _default_roles() -> list[etcd.RequestOp]:
     return _stored_roles
 
 
+async def bootstrap(api: ApiServer, kv: LocalKV) -> None:
+    """Bootstrap the API. An empty store gets copies of the default roles first, because creating them would take most
+    of the time of a short test."""
+    if not (await kv.range(_EVERYTHING)).kvs:
+        await kv.txn(etcd.TxnRequest(success=await _default_roles()))
+    await api.bootstrap()
+
+
 class Cluster:
     """One replica, or with ``join`` another replica of the same cluster."""
 
@@ -118,11 +126,7 @@ class Cluster:
         )
 
     async def start(self) -> Cluster:
-        """Bootstrap the API. An empty store gets copies of the default roles first, because creating them would take
-        most of the time of a short test."""
-        if not (await self.kv.range(_EVERYTHING)).kvs:
-            await self.kv.txn(etcd.TxnRequest(success=await _default_roles()))
-        await self.api.bootstrap()
+        await bootstrap(self.api, self.kv)
         return self
 
     async def create(self, obj: Any, **options: Any) -> Any:

@@ -37,6 +37,7 @@ from controlplane.rest.routing import KubernetesApi
 from controlplane.store.store import Store
 from controlplane.transport.ports.http import ObservabilityServer
 from tests.fakes.raft import FakeRaft
+from tests.unit.api.support import bootstrap
 
 __all__ = ["Rig", "save"]
 
@@ -80,7 +81,7 @@ class Rig:
         self.logs_asked: list[api_pb2.LogsRequest] = []
         self.http_timeout_ms = 30_000
         self.clients: list[_Client] = []
-        asyncio.run(self.api.bootstrap())
+        asyncio.run(bootstrap(self.api, self.kv))
 
     def connect(self, endpoints: Sequence[str] = ()) -> Client:
         """Return a client of this cluster for any endpoints."""
