@@ -1,4 +1,4 @@
-"""Work for helper threads, in tests that advance a virtual clock."""
+"""Runs thread jobs inline, for tests that advance a manual clock."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 
 
 def run_thread_jobs_inline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let ``asyncio.to_thread`` call its function at once.
+    """Make ``asyncio.to_thread`` call its function in the event loop's thread.
 
-    A test that advances its clock in a loop needs this. On a busy machine, a virtual time limit would end before a real
-    thread has started.
+    A test that advances its clock in a loop needs this. On a busy machine, a virtual timeout can expire before a real
+    thread has finished.
     """
 
     async def inline(function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:

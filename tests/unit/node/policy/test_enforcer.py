@@ -30,6 +30,7 @@ class Rig(Api):
         super().__init__(cluster)
         self.folder = folder
         self.loaded: list[str] = []
+        self.loaded_at_start: list[str] = []
         self.reports: list[str] = []
         self.removed: set[str] = set()
         self.code = 0
@@ -62,9 +63,13 @@ class Rig(Api):
         await self.client.update_status(made)
 
     async def isolate(self, enforcer: PolicyEnforcer, pod: Pod, step_s: float = 0.1) -> bool:
-        task = asyncio.create_task(enforcer.isolate(pod, pod.status.podIP))
+        async def isolate() -> None:
+            self.refusal = await enforcer.isolate(pod, pod.status.podIP)
+            self.loaded_at_start = list(self.loaded)
+
+        task = asyncio.create_task(isolate())
         await self.until(task.done, step_s)
-        self.refusal = task.result()
+        task.result()
         return not self.refusal
 
     def has(self, text: str) -> bool:
@@ -120,7 +125,7 @@ async def test_a_new_pod_is_isolated_before_the_api_has_its_address(rig: Rig) ->
     job = await rig.client.create(running("job", ""))
     job.status.podIP = "10.0.0.2"
     assert await rig.isolate(rig.enforcer, job)
-    assert rig.has("chain Egress/10.0.0.2")
+    assert "chain Egress/10.0.0.2" in rig.loaded_at_start[-1]
     rig.removed.add(job.metadata.uid)
     await rig.until(lambda: not rig.has("10.0.0.2"), step_s=10)
 

@@ -68,7 +68,7 @@ class _Client(InProcessClient):
 
 class Rig:
     """A command line and its API server, as the module describes. It uses the machine's clock, because commands print
-    ages."""
+    ages. The default roles are copies, with a creation time in 2023."""
 
     def __init__(self) -> None:
         self.store = store = Store()
