@@ -169,7 +169,7 @@ soak: setup ## Inject random faults until a check fails; takes SEED too
 
 restores: setup ## Change settings and restore at random (root, restic); takes SEED, STORE
 ## COUNT=20 JOBS=3         the number of histories, and how many run at a time
-## RELEASE=0.9.0           test this earlier release
+## RELEASE=0.10.0          test this earlier release
 ## BREAK=local|machines    instead, break such a cluster, and follow the printed advice
 	@$(BIN)/python -m chaos.owner $(BREAK:%=--break %) $(COUNT:%=--histories %) $(JOBS:%=--jobs %) $(SEED:%=--seed %) $(RELEASE:%=--release %)
 

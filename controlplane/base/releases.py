@@ -39,6 +39,7 @@ RELEASES: Final = (
     PastRelease("0.7.0", "7203a08b8b7cbb2bf3663a0de58a010e4db370a8", "8dcc60d7c2"),
     PastRelease("0.8.0", "98239de0ede5489bdfd0fc49fcc27fbb832ffa0f", "0954530015"),
     PastRelease("0.9.0", "1732c7d776139756ec27e079833634b586c152d3", "f5d872dd21"),
+    PastRelease("0.10.0", "37f8c32d05be05eea2baef1876bbf42b3e445424", "5535046471"),
 )
 PREVIOUS: Final = RELEASES[-1]
 #: A name that only replicas of this release know in gRPC's health service.

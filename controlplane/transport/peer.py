@@ -17,7 +17,7 @@ requests and answers over links.
   memory is limited.
 - If a link breaks and the peer's address then refuses connections, the process of the peer is dead. ``peer_died``
   reports this.
-- A peer whose release is too old is refused; see ``peer_builds``.
+- A peer whose release is too old (``base.releases``) is refused in the handshake, in both directions.
 - With TLS, the calling side must present the certificate of the member in its ``Hello``, and the other side that of the
   member that was called. Any other connection is closed before its data is read.
 """
@@ -39,6 +39,7 @@ from controlplane.base.limits import FRAME_BYTES_MAX
 from controlplane.base.processes.options import split_address
 from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
+from controlplane.base.releases import refusal, why_too_old
 from controlplane.base.security.identity import IdentityError
 from controlplane.base.timing.backoff import Backoff
 from controlplane.base.timing.patience import Stopwatch, within
@@ -52,7 +53,6 @@ from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import (
     Pong,
     RaftMessage,
 )
-from controlplane.transport.peer_builds import PeerBuilds
 from controlplane.transport.peer_connection import (
     PROTOCOL_REVISION,
     PROTOCOL_VERSION,
@@ -172,7 +172,6 @@ class PeerLinks:
             certified=tls is not None,
         )
         self._handshake.set_peers({peer.id: peer.name for peer in self._peers.values()}, removed or {})
-        self._builds = PeerBuilds(clock, self._handshake.name)
         self._tls = tls
         context = tls.server() if tls is not None else None
         if context is not None:
@@ -393,7 +392,8 @@ class PeerLinks:
                 raise FrameError(ack.refused)
             if ack.member_id != peer.id:
                 raise FrameError(f"{peer.address} is member {ack.member_id:x}, not {peer.name} ({peer.id:x})")
-            await self._builds.check(connection, ack)
+            if too_old := self._why_too_old(ack):
+                raise FrameError(too_old)
         except BaseException:
             connection.abort()
             raise
@@ -495,9 +495,7 @@ class PeerLinks:
         if self._incoming.get(peer_id) is not connection:
             return  # a newer connection replaced this one, or it was refused; its remaining frames are stale
         kind = frame.WhichOneof("kind")
-        if peer_id in self._builds.unchecked and kind != "ping":
-            self._builds.hear(connection, frame)
-        elif kind == "raft":
+        if kind == "raft":
             self._events.receive(peer_id, frame.raft, connection.frame_bytes)
         elif kind == "ping":
             connection.send(Frame(pong=Pong(seq=frame.ping.seq)))
@@ -508,10 +506,17 @@ class PeerLinks:
         else:
             raise FrameError(f"unexpected {kind} from {self._handshake.name(peer_id)}")
 
+    def _why_too_old(self, greeting: Hello | HelloAck) -> str:
+        """Return why the sender's release must not run beside this one, or an empty string."""
+        who = f"replica {self._handshake.name(greeting.member_id)}"
+        if not greeting.build:
+            return refusal(who, "0.9.0 or earlier")
+        return why_too_old(who, greeting.build)
+
     def _welcome(self, connection: PeerConnection, frame: Frame) -> None:
         hello = frame.hello
         is_revoked = self._is_distrusted(connection)
-        too_old = self._builds.why_too_old(hello) or ""
+        too_old = self._why_too_old(hello)
         ack = self._handshake.answer(frame, connection.certified, is_revoked=is_revoked, too_old=too_old)
         self._unidentified.discard(connection)
         connection.send(Frame(hello_ack=ack))
@@ -525,7 +530,6 @@ class PeerLinks:
         connection.frame_bytes_max = FRAME_BYTES_MAX
         older = self._incoming.get(hello.member_id)
         self._incoming[hello.member_id] = connection
-        self._builds.note_accepted(hello)
         if _is_address(hello.peer_address):
             self._said[hello.member_id] = hello.peer_address
         self._called[hello.member_id].set()

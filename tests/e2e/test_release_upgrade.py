@@ -5,8 +5,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -39,6 +37,10 @@ spec:
       image: host
       command: [sh, -c, "exec python3 -m http.server -b $POD_IP 8080 2>/dev/null"]
       readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 2, timeoutSeconds: 10}
+---
+"""
+NAMESPACE = """
+{apiVersion: v1, kind: Namespace, metadata: {name: default, labels: {pod-security.kubernetes.io/enforce: privileged}}}
 ---
 """
 SERVICE = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 8080}]}}"
@@ -83,21 +85,11 @@ class InstalledMachines(Machines):
         name, done = "m2", []
         while name:
             self.pip_install(name, *install)
-            if not done:
-                self.grant_what_the_upgrade_lists(name)
             said = self.qd(name, "upgrade")
             assert "nothing to do" not in said
             done.append(name)
             name = said.partition("next: ")[2][:2]
         assert sorted(done) == list(ALL)
-
-    def grant_what_the_upgrade_lists(self, name: str) -> None:
-        """The pods see the host's files. The upgrade stops for them, until the owner runs the command that it shows."""
-        refused = self.ask(name, *self.command(name), "upgrade")
-        assert "nothing was changed" in refused.stderr, refused.stderr
-        (command,) = re.findall(r"to keep that access: (.*)", refused.stderr)
-        granted = self.ask(name, *shlex.split(command), f"--kubeconfig={self.folder / name / 'kubeconfig'}")
-        assert granted.returncode == 0, granted.stderr
 
     def return_to(self, name: str, wheel: Path) -> None:
         """Follow the manual's steps for a downgrade. The signal is that of ``systemctl reload``."""
@@ -172,7 +164,8 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
     for name in ALL[1:]:
         machines.type(name, *machines.replica_command("m1"), *(() if name in NODES else ("--no-node",)))
         machines.wait_said(name, "the replica votes")
-    (machines.folder / "web.yaml").write_text("".join(POD.replace("NODE", node) for node in NODES) + SERVICE)
+    web = "".join(POD.replace("NODE", node) for node in NODES)
+    (machines.folder / "web.yaml").write_text(NAMESPACE + web + SERVICE)
     machines.qd("m1", "apply", "-f", str(machines.folder / "web.yaml"))
     wait_until(lambda: [ready for *_, ready in machines.pods()] == [True, True], PATIENCE_S)
     address = json.loads(machines.qd("m1", "get", "service", "web", "-o", "json"))["spec"]["clusterIP"]

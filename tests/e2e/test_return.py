@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.releases import PREVIOUS
-from controlplane.qd.machine.settings import MachineSettings
 from tests.e2e.support import WEB, Qd
 from tests.e2e.upgrades import qd_of_last_release
 
@@ -34,10 +33,3 @@ def test_a_local_cluster_returns_to_the_last_release_and_is_upgraded_again(tmp_p
             assert {kind: uids(following, kind) for kind in before} == before
     finally:
         qd.clean_up()
-
-
-def test_the_last_release_says_why_it_refuses_a_machine_that_stops_its_pods(tmp_path: Path) -> None:
-    qd = qd_of_last_release(tmp_path)
-    MachineSettings("m1", "127.0.0.1", leave_pods=False).save(qd.root)
-    done = qd.run("upgrade", "--dry-run")
-    assert (done.returncode, "has format version 2" in done.stderr) == (2, True), done.stderr

@@ -26,7 +26,7 @@ _WRITE_MS_MAX = 60_000
 def qd_of_last_release(folder: Path) -> Qd:
     """Unpack the last release in the folder, and return its ``qd`` for the cluster there."""
     qd = Qd(folder)
-    qd.program = [sys.executable, "-c", "from controlplane.cli.main import main; main()"]
+    qd.program = [sys.executable, "-c", "from controlplane.qd.cli.main import main; main()"]
     qd.environment["PYTHONPATH"] = str(releases.source_of(PREVIOUS.number, folder / "release"))
     return qd
 

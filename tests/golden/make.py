@@ -22,6 +22,7 @@ from typing import Any
 import grpc
 
 from chaos import releases
+from controlplane.base.files.directories import unmount_below
 from controlplane.client import OperatorClient
 from controlplane.external_etcd.config import INSTALLATION_FILE, REVISION_FILE
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -108,6 +109,7 @@ async def make(version: str, into: Path) -> None:
             cluster.kill("r1", signal.SIGKILL)
         finally:
             cluster.down()
+            unmount_below(root)  # the killed agent has left its pod's token in memory
         (root / "cluster.json").write_bytes(written)
         _keep(root, into, folder)
         (into / "expected.json").write_text(json.dumps(expected, indent=1, sort_keys=True) + "\n")

@@ -56,6 +56,7 @@ FORMATS = {
     "0.7.0": (4, 4, 3),
     "0.8.0": (4, 4, 3),
     "0.9.0": (4, 4, 3),
+    "0.10.0": (4, 4, 3),
 }
 #: Releases without machine.json.
 WITHOUT_MACHINES = {"0.1.0", "0.2.0"}

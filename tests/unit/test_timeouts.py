@@ -23,7 +23,6 @@ from controlplane.external_etcd.mirrored_kv import MirroredKV
 from controlplane.network import commands
 from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ManagerRequest
 from controlplane.replica.appointment import Appointer
-from controlplane.transport.peer_builds import FrameError, HelloAck, PeerBuilds
 from tests.fakes.hanging import in_virtual_time, never, silence_http
 from tests.unit.node.virtual import VirtualClock
 
@@ -81,11 +80,6 @@ def test_a_manager_whose_replica_does_not_answer_has_no_state() -> None:
     group.status().members = [SimpleNamespace(name="r2")]
     appointer = MagicMock(_group=group, _clock=SystemClock(), _patience=Patience(longest_s=10))
     assert in_virtual_time(Appointer._ask(appointer, "r2", ManagerRequest())) is None
-
-
-def test_a_peer_that_never_tells_its_release_is_refused() -> None:
-    with pytest.raises(FrameError, match="has not told its release"):
-        in_virtual_time(PeerBuilds(SystemClock(), str).check(MagicMock(), HelloAck()))
 
 
 def test_a_webhook_that_never_answers_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
