@@ -15,6 +15,7 @@
         .agent/pod.pb                   the pod as last assigned (k8s.io.api.core.v1.Pod)
         .agent/pod.json                 its address, and the time of its acceptance
         .agent/stops.json               why the node stops it or some of its containers
+        .agent/timers.json              the time that has passed of its deadline, grace periods and delays
         .agent/network.json             the helper of its network, if it has its own and runs as processes
         .agent/containers/ID.json       one run of a container: pid, pgid, start time, how it ended
         .agent/containers/ID.exit       its exit code, which the keeper writes even while no agent runs
@@ -179,6 +180,9 @@ class Layout:
 
     def pod_stops(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "stops.json"
+
+    def pod_timers(self, uid: str) -> Path:
+        return self.pod(uid) / ".agent" / "timers.json"
 
     def pod_facts(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "pod.json"
