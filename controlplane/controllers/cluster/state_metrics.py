@@ -32,6 +32,7 @@ _WORKLOADS_MAX: Final = 1_000
 _STATUS_BYTES_MAX: Final = 10_000
 _COUNTED: Final[tuple[type[Any], ...]] = (Node, Pod, ReplicaSet, Deployment, Service, EndpointSlice)
 _STATUSES: Final = ("true", "false", "unknown")
+_PHASES: Final = ("Pending", "Running", "Succeeded", "Failed", "Unknown")
 _AUTOSCALER: Final = ("namespace", "horizontalpodautoscaler")
 #: Users can write other conditions, which must not become labels.
 _AUTOSCALER_CONDITIONS: Final = ("AbleToScale", "ScalingActive", "ScalingLimited")
@@ -148,25 +149,38 @@ def _node_conditions(series: str, nodes: Sequence[Node]) -> Iterator[Sample]:
 
 
 def _of_pods(pods: Sequence[Pod]) -> Iterator[Metric]:
-    phases = GaugeMetricFamily(
-        "kube_pod_status_phase", "1 for the current phase of a pod.", labels=["namespace", "pod", "uid", "phase"]
-    )
+    phases = GaugeMetricFamily("kube_pod_status_phase", "1 for the current phase of a pod, and 0 for the others.")
     readiness = GaugeMetricFamily(
-        "kube_pod_status_ready",
-        "1 for the current status of a pod's Ready condition.",
-        labels=["namespace", "pod", "uid", "condition"],
+        "kube_pod_status_ready", "1 for the current status of a pod's Ready condition, and 0 for the others."
     )
-    for pod in pods[:PODS_MAX]:
-        names = [pod.metadata.namespace, pod.metadata.name, pod.metadata.uid]
-        ready = next((c.status for c in pod.status.conditions if c.type == "Ready"), "False")
-        phases.add_metric([*names, pod.status.phase or "Pending"], 1.0)
-        readiness.add_metric([*names, ready.lower()], 1.0)
+    shown = pods[:PODS_MAX]
+    phases.samples = _pod_states(phases.name, shown, "phase", _PHASES, _phase_of)  # type: ignore[assignment]
+    readiness.samples = _pod_states(readiness.name, shown, "condition", _STATUSES, _readiness_of)  # type: ignore[assignment]
     yield from (phases, readiness)
     yield GaugeMetricFamily(
         "quarterdeck_kube_pod_series_omitted_pods",
         "Pods without kube_pod_* series, because there are more pods than the limit.",
         value=float(max(0, len(pods) - PODS_MAX)),
     )
+
+
+def _pod_states(
+    series: str, pods: Sequence[Pod], label: str, states: Sequence[str], state_of: Callable[[Pod], str]
+) -> Iterator[Sample]:
+    """Generate a sample for each possible state of each pod, lazily. Alerts compare them with 0."""
+    for pod in pods:
+        names = {"namespace": pod.metadata.namespace, "pod": pod.metadata.name, "uid": pod.metadata.uid}
+        current = state_of(pod)
+        for state in states:
+            yield Sample(series, {**names, label: state}, float(state == current))
+
+
+def _phase_of(pod: Pod) -> str:
+    return pod.status.phase or "Pending"
+
+
+def _readiness_of(pod: Pod) -> str:
+    return next((one.status.lower() for one in pod.status.conditions if one.type == "Ready"), "false")
 
 
 def _of_deployments(deployments: Sequence[Deployment]) -> Iterator[Metric]:

@@ -55,8 +55,10 @@ def test_the_leader_shows_nodes_pods_and_deployments_as_kube_state_metrics_does(
     assert value("kube_node_spec_unschedulable", {"node": "n1"}) == 1
     assert value("kube_node_spec_taint", {"node": "n1", "key": "k", "value": "v", "effect": "NoSchedule"}) == 1
     names = {"namespace": "default", "pod": "a", "uid": "uid-a"}
-    assert value("kube_pod_status_phase", {**names, "phase": "Pending"}) == 1
-    assert value("kube_pod_status_ready", {**names, "condition": "false"}) == 1
+    phases = ("Pending", "Running", "Succeeded", "Failed", "Unknown")
+    assert [value("kube_pod_status_phase", {**names, "phase": one}) for one in phases] == [1, 0, 0, 0, 0]
+    conditions = ("true", "false", "unknown")
+    assert [value("kube_pod_status_ready", {**names, "condition": one}) for one in conditions] == [0, 1, 0]
     assert value("kube_deployment_spec_replicas", {"namespace": "default", "deployment": "web"}) == 4
     assert value("kube_deployment_status_replicas_available", {"namespace": "default", "deployment": "web"}) == 3
     assert value("leader_election_master_status", {"name": "quarterdeck"}) == 1
@@ -83,7 +85,7 @@ def test_pods_beyond_the_limit_are_left_out_and_counted() -> None:
     registry = shown(*(pod(f"p{i}") for i in range(PODS_MAX + 7)))
     assert registry.get_sample_value("quarterdeck_kube_pod_series_omitted_pods") == 7
     phases = next(m for m in registry.collect() if m.name == "kube_pod_status_phase")
-    assert len(phases.samples) == PODS_MAX
+    assert sum(one.value for one in phases.samples) == PODS_MAX
 
 
 def test_only_the_active_manager_shows_autoscalers_and_only_their_known_conditions() -> None:
