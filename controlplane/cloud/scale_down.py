@@ -188,14 +188,16 @@ class ScaleDown:
         return owner.uid if owner is not None and owner.kind != "Job" and pod_is_ready(pod) else ""
 
     def _spare_of(self, owner: str, since_s: float) -> int:
-        """How many ready pods a controller can lose now. Pods that have waited for a node since before ``since_s`` do
-        not count as missing."""
+        """How many available pods a controller can lose now. Pods that have waited for a node since before ``since_s``
+        do not count as missing."""
         if owner not in self._spare:
             view, pods = self._view, self._view.of_owner[owner]
             wanted = view.pod_sets[owner].spec.replicas if owner in view.pod_sets else len(pods)
             wanted -= sum(waits(pod) and pod.metadata.creationTimestamp.seconds < since_s for pod in pods)
-            ready = sum(pod_is_ready(pod) and not view.is_leaving(pod) for pod in pods)
-            self._spare[owner] = max(1, wanted // _DISRUPTED_ONE_IN) - max(0, wanted - ready)
+            available = sum(pod_is_ready(pod) and not view.is_leaving(pod) for pod in pods)
+            if (pod_set := view.pod_sets.get(owner)) is not None and pod_set.spec.minReadySeconds:
+                available = min(available, pod_set.status.availableReplicas)
+            self._spare[owner] = max(1, wanted // _DISRUPTED_ONE_IN) - max(0, wanted - available)
         return self._spare[owner]
 
     # -- unneeded nodes ----------------------------------------------------------------------------------------------

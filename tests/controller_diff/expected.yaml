@@ -203,3 +203,11 @@
   fields: ConfigMap\..*
   when: ['blockOwnerDeletion: false', '^> \{delete: .*Foreground.*\n<', '^= ConfigMap .*finalizers=example.com/kept .*terminating']
   lasting: true
+
+- name: current revision
+  why: >-
+    A StatefulSet's revision becomes the current one only when all its pods are available. Kubernetes does not wait
+    for `minReadySeconds`, so pods below a later partition may get a revision that has never been available.
+  fields: StatefulSet.(currentRevision|currentReplicas)|ControllerRevision.*
+  when: ['^> .*minReadySeconds: 1000000', '^\+ StatefulSet (?!.*availableReplicas=(\d) .* replicas=\1).*readyReplicas=']
+  lasting: true

@@ -3,10 +3,11 @@
 This module decides which pods belong to the set, how many to create, which to delete first, and the status. The caller
 measures how long pods have been ready, with its own clock.
 
-The visible behaviour is that of the Kubernetes ReplicaSet controller, with three additions. Among pods of equal phase,
-those on nodes that do not serve (Suspect or NotReady) are deleted first, because deleting them costs least. The pods
-that remain stay spread (``spread_decide``). And one surplus pod is tolerated while it is the new pod of a move
-(``kube.pod_moves``) and not available yet.
+The visible behaviour is that of the Kubernetes ReplicaSet controller, with four additions. Among pods of equal phase,
+those on nodes that do not serve (Suspect or NotReady) are deleted first, because deleting them costs least. Pods that
+are ready but not available yet go before available ones, because a rollout counts on that. The pods that remain stay
+spread (``spread_decide``). And one surplus pod is tolerated while it is the new pod of a move (``kube.pod_moves``) and
+not available yet.
 """
 
 from __future__ import annotations
@@ -137,13 +138,16 @@ def decide_scale(
         return PodCountChange(create=min(missing, BURST_REPLICAS))
     surplus = min(-missing, BURST_REPLICAS)
     replaced = ""
+
+    def is_available(pod: Pod) -> bool:
+        return pod_is_ready(pod) and ready_for_s(pod) >= rs.spec.minReadySeconds
+
     if surplus == 1 and (new := next((p for p in active if REPLACES in p.metadata.annotations), None)) is not None:
         replaced = new.metadata.annotations[REPLACES]
-        is_available = pod_is_ready(new) and ready_for_s(new) >= rs.spec.minReadySeconds
-        if not is_available and any(p.metadata.name == replaced for p in active):
+        if not is_available(new) and any(p.metadata.name == replaced for p in active):
             return PodCountChange()
-    order = yield from deletion_order(active, node_serves, ready_for_s, replaced)
-    cost = partial(deletion_rank, node_serves=node_serves, replaced=replaced)
+    order = yield from deletion_order(active, node_serves, ready_for_s, replaced, is_available)
+    cost = partial(deletion_rank, node_serves=node_serves, replaced=replaced, is_available=is_available)
     return PodCountChange(delete=tuple((yield from keep_spread(order, surplus, cost, rs.spec.template, around))))
 
 
@@ -152,6 +156,7 @@ def deletion_order(
     node_serves: Callable[[str], bool],
     ready_for_s: Callable[[Pod], float] = lambda pod: 0.0,
     replaced: str = "",
+    is_available: Callable[[Pod], bool] = pod_is_ready,
 ) -> Parts[list[Pod]]:
     """Sort pods so that the first ones are the cheapest to delete. Yields for each pod, so that other tasks can run.
 
@@ -164,7 +169,7 @@ def deletion_order(
         yield
         restarts = sum(s.restartCount for s in pod.status.containerStatuses)
         age = ready_for_s(pod), -restarts, -pod.metadata.creationTimestamp.seconds, pod.metadata.name
-        ranked.append((deletion_rank(pod, node_serves, replaced), age, pod))
+        ranked.append((deletion_rank(pod, node_serves, replaced, is_available), age, pod))
     crowded = []
     for rank, age, pod in sorted(ranked):
         yield
@@ -173,14 +178,17 @@ def deletion_order(
     return [pod for *_, pod in sorted(crowded)]
 
 
-def deletion_rank(pod: Pod, node_serves: Callable[[str], bool], replaced: str = "") -> tuple[int, ...]:
+def deletion_rank(
+    pod: Pod, node_serves: Callable[[str], bool], replaced: str = "", is_available: Callable[[Pod], bool] = pod_is_ready
+) -> tuple[int, ...]:
     """The criteria that count more than the spread of pods. They are, in this order: not assigned to a node, pending,
-    on a node that does not serve, not ready, named ``replaced``, and a lower deletion cost."""
+    on a node that does not serve, not ready, not available, named ``replaced``, and a lower deletion cost."""
     return (
         bool(pod.spec.nodeName),
         _PHASE_RANK.get(pod.status.phase, 2),
         not pod.spec.nodeName or node_serves(pod.spec.nodeName),
         pod_is_ready(pod),
+        is_available(pod),
         pod.metadata.name != replaced,
         deletion_cost(pod.metadata.annotations),
     )

@@ -207,7 +207,7 @@ def _status(stateful_set: StatefulSet, current: str, update: str, known: _Pods) 
     )
     staying = [pod for pod in pods if not pod.metadata.HasField("deletionTimestamp")]
     status.updatedReplicas = sum(pod.metadata.labels.get(HASH_LABEL) == update for pod in staying)
-    done = status.updatedReplicas == status.readyReplicas == status.replicas == stateful_set.spec.replicas
+    done = status.updatedReplicas == status.availableReplicas == status.replicas == stateful_set.spec.replicas
     status.currentRevision = update if done else current
     status.currentReplicas = sum(pod.metadata.labels.get(HASH_LABEL) == status.currentRevision for pod in staying)
     status.conditions.extend(stateful_set.status.conditions)

@@ -14,6 +14,7 @@ from controlplane.kube.backups import RESTORE, RestoreOrder
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.volume_history import HISTORY, ReplacedFiles, VolumeHistory
 from controlplane.kube.volumes import LOCAL_PROVISIONER, SELECTED_NODE
+from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from tests.unit.cloud import scaling_support as make
@@ -204,6 +205,14 @@ def test_a_workload_loses_its_next_pod_only_when_the_last_one_is_replaced():
     starting.status.conditions[0].status = "False"
     assert not plan(nodes, [starting, second]).evict
     assert "are not ready" in notices(plan([node("a"), due("c")], [HALF, starting, second]))["c"]
+
+
+@pytest.mark.parametrize("available", [1, 2])
+def test_a_replacement_counts_only_after_min_ready_seconds(available):
+    web = ReplicaSet(metadata={"uid": "web"}, spec={"replicas": 2, "minReadySeconds": 30})
+    web.status.availableReplicas = available
+    pods = [pod(f"web-{on}", on, owner="web") for on in "ac"]
+    assert bool(plan([node("a"), closed("c")], pods, replica_sets=[web]).evict) == (available == 2)
 
 
 def test_a_drain_ends_ordinary_pods_then_daemon_pods_then_the_machine():

@@ -218,3 +218,12 @@ async def test_a_set_that_is_being_deleted_leaves_its_pods_to_the_garbage_collec
     api = with_two_pods(deleted)
     await (await with_frozen_caches(api, ReplicaSetController)).reconcile("default/rs")
     assert names(api.all(Pod)) == ["a", "b"]
+
+
+def test_a_pod_that_is_not_available_yet_goes_before_the_available_pods_of_a_crowded_node() -> None:
+    """Otherwise a rollout would have fewer available pods than ``maxUnavailable`` allows."""
+    rs = replica_set(2)
+    rs.spec.minReadySeconds = 30
+    pods = [pod("a"), pod("b"), pod("fresh", node="n2")]
+    scale = whole(decide_scale(rs, pods, everywhere, lambda one: 5.0 if one.metadata.name == "fresh" else 60.0))
+    assert names(scale.delete) == ["fresh"]

@@ -184,6 +184,14 @@ def test_an_update_waits_for_its_new_pod_even_if_the_old_pods_are_unavailable() 
     assert step(pods, replicas=5, updateStrategy={"rollingUpdate": {}}).delete == []
 
 
+@pytest.mark.parametrize(("ready_for_s", "current"), [(29.0, "old"), (30.0, "new")])
+def test_a_revision_becomes_current_only_when_its_pods_are_available(ready_for_s: float, current: str) -> None:
+    db = StatefulSet(metadata={"name": "db"}, spec={"replicas": 1, "minReadySeconds": 30})
+    found = decide(db, "old", "new", [numbered(0, "new")], node_is_up=lambda _: True, ready_for_s=lambda _: ready_for_s)
+    assert found.status.currentRevision == current
+    assert found.recheck_s == (1.0 if current == "old" else None)
+
+
 def test_an_update_to_pods_that_do_not_get_ready_stops_there() -> None:
     pods = [numbered(ordinal, "new" if ordinal > 2 else "old", ready=ordinal < 3) for ordinal in range(5)]
     assert step(pods, replicas=5, updateStrategy={"rollingUpdate": {"maxUnavailable": {"intVal": 2}}}).delete == []
