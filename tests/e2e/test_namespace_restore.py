@@ -94,7 +94,16 @@ def test_a_retained_volume_keeps_its_newer_files(qd: Qd) -> None:
     shop = Shop(qd, "retained")
     volume = shop.kubectl("get", "pvc/data-db-0", "-o", "jsonpath={.spec.volumeName}")
     shop.kubectl("patch", "pv", volume, "-p", '{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}')
-    shop.backup("restore", "--as", "copy")
+    for name in ("nightly", "weekly"):
+        shop.kubectl("create", "cronjob", name, "--image=host", "--schedule=0 0 30 2 *", "--", "true")
+    shop.shell("echo saved >/mnt/db")
+    qd.ok("backup", "now")
+    shop.shell("echo newer >/mnt/db")
+    resume = shop.backup("restore", "--as", "copy").partition("to resume them: kubectl ")[2].splitlines()[0]
+    suspended = ("-n", "copy", "get", "cronjobs", "-o", "jsonpath={.items[*].spec.suspend}")
+    assert Kubectl(qd)(*suspended) == "true true"
+    Kubectl(qd)(*shlex.split(resume))
+    assert Kubectl(qd)(*suspended) == "false false"
     shop.kubectl("delete", "namespace", shop.namespace)
     shop.backup("restore")
     assert shop.shell("cat /mnt/db") == "newer"

@@ -178,6 +178,17 @@ def result_of(job: Any) -> Manifest | None:
     return next((one for one in conditions if one["type"] in _RESULTS and one["status"] == "True"), None)
 
 
+def starts_jobs(which: ObjectId, obj: Any) -> bool:
+    """Whether the object is a CronJob or an unfinished Job, and is not suspended."""
+    is_batch = which.kind == "CronJob" or (which.kind == "Job" and result_of(obj) is None)
+    return is_batch and not at(to_dict(obj), "spec", "suspend")
+
+
+def runs_once(which: ObjectId, obj: Any) -> bool:
+    """Whether the object is a pod that ends when its work is done."""
+    return which.kind == "Pod" and obj.spec.restartPolicy in ("Never", "OnFailure")
+
+
 def has_expired(job: Any, now_ms: int) -> bool:
     ttl_s, ended = at(to_dict(job), "spec", "ttlSecondsAfterFinished"), at(result_of(job), "lastTransitionTime")
     return bool(ended and ttl_s is not None and time_s(ended) + ttl_s <= now_ms / 1000)

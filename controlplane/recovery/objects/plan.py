@@ -70,12 +70,14 @@ class ObjectPlan:
         left_out: the reason for each saved object that needs no restore.
         problems: what cannot come back. The command fails after it has restored the rest.
         uids: the uids of the owners that exist.
+        suspended: the CronJobs and Jobs of a copy that would otherwise repeat the work of their originals.
     """
 
     steps: list[ObjectStep] = field(default_factory=list)
     left_out: dict[ObjectId, str] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     uids: dict[ObjectId, str] = field(default_factory=dict)
+    suspended: list[ObjectId] = field(default_factory=list)
 
     @property
     def changes(self) -> list[ObjectStep]:
@@ -246,6 +248,8 @@ class _Planner:
         live = await self._find(which, saved.info(which))
         if live is not None and selection.HELD in live.metadata.annotations:
             return ""
+        if self._is_copy and manifests.runs_once(which, saved.objects[which]):
+            return "a copy does not repeat the work of pods that run once"
         if which.kind == "Lease" and live is not None:
             return "an existing lease stays with its present holder"
         if which.kind == "Job" and manifests.has_expired(saved.objects[which], self._now_ms):
@@ -271,6 +275,10 @@ class _Planner:
         if which.kind == "Pod" and (node := step.saved.spec.nodeName):
             is_kept = manifests.is_pinned(step.saved) and await _has_node(self._client, node)
             step.saved = manifests.with_spec(step.saved, nodeName=node if is_kept else None)
+        if self._is_copy and manifests.starts_jobs(which, step.saved):
+            step.saved = manifests.with_spec(step.saved, suspend=True)
+            step.notes.append("it is suspended in the copy")
+            self.plan.suspended.append(which)
         for needed in selection.needs_of(self._saved, which):
             await self.add_needed(needed, f"{which._replace(namespace='')} needs it")
         if is_deleted(live):
@@ -329,7 +337,7 @@ class _Planner:
             await self._choose_volume(step)
         elif manifests.is_token(step.which, step.saved):
             step.notes.append("it gets a new token")
-        elif step.which.kind == "Job":
+        elif step.which.kind == "Job" and step.which not in self.plan.suspended:
             is_finished = manifests.result_of(step.saved) is not None
             step.notes.append("it stays finished" if is_finished else "it continues with its unfinished work")
 

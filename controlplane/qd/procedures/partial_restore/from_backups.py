@@ -8,10 +8,12 @@ retained volume.
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -40,6 +42,8 @@ from controlplane.recovery.objects.undo import UndoRecord
 from controlplane.recovery.resources import Contents, ObjectId
 
 __all__ = ["restore_from_backups"]
+
+_RESUME: Final = '{"spec":{"suspend":false}}'
 
 
 @dataclass(slots=True)
@@ -182,4 +186,15 @@ async def _carry_out(cli: CliSettings, client: Client, plan: _Restore, *, is_alo
         await wait_until_detached(client, volumes)
         await writer.write(steps[split:])
         await writer.wait()
+        _print_resumption(plan.objects.suspended)
         await follow_orders(client, volumes, plan.record.id)
+
+
+def _print_resumption(suspended: Sequence[ObjectId]) -> None:
+    if not suspended:
+        return
+    names = " ".join(f"{which.kind.lower()}/{which.name}" for which in suspended)
+    command = f"kubectl -n {suspended[0].namespace} patch {names} -p {shlex.quote(_RESUME)}"
+    click.echo(
+        f"the copy's jobs are suspended, because they have the original's credentials; to resume them: {command}"
+    )

@@ -238,6 +238,30 @@ def test_an_immutable_object_is_replaced_only_after_confirmation(app, kind, save
     assert "nothing to change" in app.restore()
 
 
+def test_a_copy_starts_no_job_by_itself(app):
+    """Regression: the copy of a nightly job would have sent its invoices a second time."""
+
+    async def copy(client):
+        plan = await plan_namespace(client, contents_of(app.file), original, now_ms=0, target=app.namespace)
+        await (writer := PlanWriter(client, plan, SystemClock(), print, print)).write(plan.steps)
+        assert writer.failures() == []
+        return sorted(which.name for which in plan.suspended)
+
+    original = app.namespace
+    template = f"template: {{spec: {{restartPolicy: Never, {CONTAINERS}}}}}"
+    app.add("CronJob", "nightly", f"spec: {{schedule: '0 0 30 2 *', jobTemplate: {{spec: {{{template}}}}}}}")
+    app.add("Job", "running", f"spec: {{{template}}}")
+    app.add("Job", "paused", f"spec: {{suspend: true, {template}}}")
+    app.add("Pod", "once", f"spec: {{restartPolicy: Never, {CONTAINERS}}}")
+    app.wait(lambda: app.status("Job", "running").get("active"))
+    app.save()
+    app.namespace += "-copy"
+    assert app.call(copy) == ["nightly", "running"]
+    app.wait(lambda: app.status("Job", "running").get("conditions"))
+    assert [one["spec"]["suspend"] for one in (*app.all("CronJob"), *app.all("Job"))] == [True] * 3
+    assert app.all("Pod") == []
+
+
 def test_a_copy_takes_neither_the_ports_nor_the_volume_of_the_original(app):
     async def copy(client):
         saved = contents_of(app.file)
