@@ -38,6 +38,7 @@ from controlplane.kube.errors import (
 )
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import GENERATED_SUFFIX_CHARS
+from controlplane.kube.pod_mobility import is_one_copy
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
@@ -444,8 +445,10 @@ def _grace_s(kind: Kind, obj: Any, requested_s: int | None) -> int:
     if obj.metadata.HasField("deletionTimestamp"):
         return int(obj.metadata.deletionGracePeriodSeconds)
     own_s = int(obj.spec.terminationGracePeriodSeconds) if obj.spec.HasField("terminationGracePeriodSeconds") else 30
-    # As soon as the pod object is gone, another pod gets its ordinal. So only the pod's node may confirm the end, or a
-    # client that forces the deletion.
+    # As soon as the object of such a pod is gone, its successor starts. So only the pod's node may confirm the end, or
+    # a client that forces the deletion.
+    if is_one_copy(obj):
+        return max(1, own_s)
     return max(1, own_s) if own_s < 0 or has_ordinal(obj) else own_s
 
 

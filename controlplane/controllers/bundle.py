@@ -15,6 +15,7 @@ from controlplane.controllers.manager import ControllerFactory
 from controlplane.controllers.network.endpoints import EndpointsController
 from controlplane.controllers.network.endpointslice import EndpointSliceController
 from controlplane.controllers.network.endpointslice_mirroring import EndpointSliceMirroring
+from controlplane.controllers.nodes.one_copy import OneCopyMarks
 from controlplane.controllers.nodes.pod_readiness import PodReadiness
 from controlplane.controllers.nodes.tainteviction import TaintEviction
 from controlplane.controllers.storage.attachments import AttachDetachController
@@ -61,6 +62,7 @@ def all_controllers() -> list[ControllerFactory]:
         ClusterRoleAggregation,
         TaintEviction,
         PodReadiness,
+        OneCopyMarks,
         PodSweeper,
         EventSweeper,
         CertificateRequestSweeper,

@@ -31,6 +31,7 @@ KUBERNETES_NAMES: Final = {
     "namespace-extensions": "namespace-controller",
     "nodeipam": "node-ipam-controller",
     "nodelifecycle": "node-lifecycle-controller",
+    "onecopy": "node-lifecycle-controller",
     "persistentvolume": "persistentvolume-binder-controller",
     "podautoscaler": "horizontal-pod-autoscaler-controller",
     "podcertificaterequestcleaner": "podcertificaterequest-cleaner-controller",

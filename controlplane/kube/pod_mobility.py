@@ -11,10 +11,23 @@ from typing import Final
 from controlplane.kube.objects import containers_of, pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodCondition
 
-__all__ = ["LOST", "is_interchangeable", "is_lost", "is_written", "lost_mark", "persistent_volume_of", "with_lost_mark"]
+__all__ = [
+    "LOST",
+    "ONE_COPY",
+    "is_interchangeable",
+    "is_lost",
+    "is_one_copy",
+    "is_written",
+    "lost_mark",
+    "persistent_volume_of",
+    "with_lost_mark",
+]
 
 #: The type of the condition that only a lost pod has.
 LOST: Final = "quarterdeck.dev/Lost"
+#: The annotation of a pod whose successor must wait for its end. The value names the setting that asks for this, such
+#: as ``Recreate``. ``controllers.nodes.one_copy`` maintains it.
+ONE_COPY: Final = "quarterdeck.dev/one-copy"
 #: The controllers that create another pod as soon as one is deleted, as (API group, kind). A Job is none of them: it
 #: counts the pod as failed, waits for its back-off, and loses the work that the pod has done.
 _REPLACE_AT_ONCE: Final = frozenset({("apps", "ReplicaSet"), ("", "ReplicationController")})
@@ -24,12 +37,18 @@ _CLAIMS: Final = frozenset({"ephemeral", "persistentVolumeClaim"})
 
 
 def is_interchangeable(pod: Pod) -> bool:
-    """Whether the pod's controller replaces it at once, and the replacement needs no data of the pod."""
+    """Whether the pod's controller replaces it at once, and the replacement may run beside it and needs none of its
+    data."""
     replaced = any(
         owner.controller and (owner.apiVersion.rpartition("/")[0], owner.kind) in _REPLACE_AT_ONCE
         for owner in pod.metadata.ownerReferences
     )
-    return replaced and not persistent_volume_of(pod)
+    return replaced and not is_one_copy(pod) and not persistent_volume_of(pod)
+
+
+def is_one_copy(pod: Pod) -> bool:
+    """Whether an owner or a claim of the pod asks that a successor waits for the pod's end."""
+    return ONE_COPY in pod.metadata.annotations
 
 
 def lost_mark(pod: Pod) -> PodCondition | None:

@@ -46,6 +46,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
     waits_for_its_node,
     with_stored_goodbye,
 )
+from controlplane.controllers.nodes.one_copy import read_one_copy
 from controlplane.controllers.nodes.pod_readiness import mark_unreachable
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, node_is_simulated, queue_key
@@ -331,7 +332,18 @@ class NodeLifecycle(Controller):
             case PodFate.LOST:
                 await self._mark_lost(pod)
             case PodFate.DELETED:
-                await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
+                await self._delete_from_dead_node(pod, reason)
+
+    async def _delete_from_dead_node(self, pod: Pod, reason: str) -> None:
+        try:
+            waits = waits_for_its_node(pod) or bool(await read_one_copy(self.env.client, pod))
+        except ApiError as error:
+            log.info("event=evict_failed pod=%s reason=%s", queue_key(pod), error)
+            return
+        if waits and pod.metadata.HasField("deletionTimestamp"):
+            return
+        if self._fate(pod, self._verdict_for_pods(pod.spec.nodeName)) is PodFate.DELETED:  # the node may have returned
+            await self._delete(pod, "node died", reason, by_force=not waits)
 
     async def _mark_lost(self, pod: Pod) -> None:
         wall_ms = self.env.clock.wall_ms()

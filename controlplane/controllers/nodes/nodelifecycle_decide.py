@@ -62,7 +62,7 @@ from controlplane.base.event_loop.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.timing import default_timeouts
 from controlplane.kube.objects import STOPPED_ANNOTATION, SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
-from controlplane.kube.pod_mobility import is_interchangeable, lost_mark
+from controlplane.kube.pod_mobility import is_interchangeable, is_one_copy, lost_mark
 from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s, tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod, Taint
 
@@ -485,10 +485,10 @@ def given_up_after_s(pod: Pod, may_move: Callable[[Pod], bool]) -> float:
 
 
 def waits_for_its_node(pod: Pod) -> bool:
-    """Whether the pod must not be replaced before its node has stopped it. This applies to pods of StatefulSets,
-    because no two pods with the same ordinal may run. A silent node may only be disconnected, and then its pods still
-    run."""
-    return has_ordinal(pod)
+    """Whether the pod's object must stay until its node has stopped the pod, because a successor waits for that. A
+    silent node may only be disconnected, and then its pods still run."""
+    is_daemon = any(owner.controller and owner.kind == "DaemonSet" for owner in pod.metadata.ownerReferences)
+    return has_ordinal(pod) or is_daemon or is_one_copy(pod)
 
 
 # -- conditions and taints of Node objects -------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from controlplane.api.lifecycle import has_ordinal
 from controlplane.api.rules.policy import is_free, may_go_unready
 from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.controllers.nodes import nodelifecycle_decide as lifecycle
@@ -18,7 +19,7 @@ from controlplane.controllers.storage.attachments_decide import FORCE_DETACH_S, 
 from controlplane.kube.backups import FAILOVER_S
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_silent
-from controlplane.kube.pod_mobility import is_interchangeable
+from controlplane.kube.pod_mobility import is_interchangeable, is_one_copy
 from controlplane.kube.tolerations import UNREACHABLE, tolerated_s
 from controlplane.kube.volume_groups import claim_keys
 from controlplane.pb.k8s.batch_v1_pb2 import Job
@@ -117,7 +118,7 @@ class Playback:
         self._now_s = 0.0
         #: How many pods each controller has lost.
         self._deleted: Counter[str] = Counter()
-        #: The pods that stay terminating, because no kubelet confirms their end.
+        #: The pods that stay terminating, because their node does not confirm their end.
         self._lingering: set[str] = set()
         #: Why each of these replacements gets a node, but cannot start.
         self._unattached: dict[str, str] = {}
@@ -150,6 +151,8 @@ class Playback:
             elif why := self._waiting_owner(uid):
                 self.stuck[uid] = why
             else:
+                if is_one_copy(pod):
+                    self._lingering.add(uid)
                 due[stays_s].append(uid)
                 if pod.spec.priority > index.lowest_priority:
                     self._preempts_from_s[uid] = lifecycle.deleted_after_s(pod)
@@ -195,10 +198,10 @@ class Playback:
         """Why the controller does not replace a pod on a silent node, or an empty string."""
         pod, job = self.index.pods[uid], self.index.jobs.get(self.index.owners[uid])
         has_agent = pod.spec.nodeName in self.index.agents
-        if lifecycle.waits_for_its_node(pod) and (has_agent or _lingers(pod)):
+        if has_ordinal(pod) and (has_agent or _lingers(pod)):
             return f"a StatefulSet waits {_UNTIL}"
         waits = job is not None and (job.spec.podReplacementPolicy == "Failed" or job.spec.HasField("podFailurePolicy"))
-        return f"the Job replaces only failed pods, and waits {_UNTIL}" if waits and not has_agent else ""
+        return f"the Job replaces only failed pods, and waits {_UNTIL}" if waits else ""
 
     def _detach_s(self, uid: str) -> float:
         """How long a replacement waits for its volumes. If it waits for ever, record that, and return 0."""

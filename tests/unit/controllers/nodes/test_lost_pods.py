@@ -81,12 +81,12 @@ async def test_a_replacement_serves_at_once_and_goes_when_the_node_returns(manif
 
 async def test_a_lost_pod_is_in_no_status_and_blocks_no_rollout() -> None:
     async with fleet() as f:
-        originals, node = await start(f, strategy={"type": "Recreate"})
+        originals, node = await start(f)
         await silence(f, node)
         status = await f.status(Deployment, "web")
         assert (status["replicas"], status["availableReplicas"]) == (3, 3)
-        await f.apply(WEB, template=template("new"), strategy={"type": "Recreate"})
-        await f.live(2)
+        await f.apply(WEB, template=template("new"))
+        await f.live(4)
         assert len(await serving(f) - originals) == len(await f.pods()) == 3
 
 

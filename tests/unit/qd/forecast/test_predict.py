@@ -10,6 +10,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.controllers.backups.failover import ARMED
 from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.kube.backups import FAILOVER, BackupPlan, VolumeBackup
+from controlplane.kube.pod_mobility import ONE_COPY
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import ValidatingWebhookConfiguration
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -162,6 +163,14 @@ def test_an_ordered_stateful_set_waits_for_its_lower_pods() -> None:
     assert s.drain() == []
     s.lists[Pod][0].status.conditions[0].status = "False"
     assert s.drain()[1] == "nothing replaces pod shop/db-1: the StatefulSet waits for db-0"
+
+
+def test_a_pod_of_a_recreate_deployment_is_replaced_late() -> None:
+    s = Sketch()
+    s.app("web", [0, 1])
+    assert s.failure() == []
+    s.lists[Pod][0].metadata.annotations[ONE_COPY] = "Recreate"
+    assert [one.kind for one in s.place().failure] == ["late"]
 
 
 def test_no_pod_is_replaced_if_most_nodes_are_silent() -> None:
