@@ -271,7 +271,7 @@ class GcPauses:
 #: one, and middle collections that start a full one. With these values, a full collection examines about 20,000 new
 #: objects and takes 5 to 10 ms.
 _THRESHOLDS: Final = (2_000, 3, 1)
-#: If a full collection takes longer than this, later ones skip the objects that it examined.
+#: If a collection takes longer than this, later ones skip the objects that it examined.
 _PAUSE_S_MAX: Final = 0.005
 _LOOK_AGAIN_S: Final = 3_600.0
 #: A collection of this many objects takes less than half of an election timeout.
@@ -302,7 +302,7 @@ class GcTuning:
     reference cycle. By default, the collector examines all of them whenever their number has grown by a quarter. This
     takes 50 ms with 100,000 keys and half a second with a million keys, and blocks everything else.
 
-    So after a full collection that took too long, the surviving objects are frozen. Later collections examine only
+    So after a collection that took too long, the surviving objects are frozen. Later collections examine only
     newer objects. The disadvantage is that a cycle that was frozen alive is not found after it becomes garbage. For
     example, a client connection with a long watch leaves about 10 KB. So once an hour a collection examines all
     objects, except on a large leader. Objects without cycles are freed at once, as always.
@@ -349,8 +349,7 @@ class GcTuning:
     def _on_phase(self, phase: str, info: dict[str, int]) -> None:
         if phase == "start" and gc.get_count()[0] > _UNSEEN_MIN:
             gc.freeze()
-        if info["generation"] < 2:
-            return
+        # Every generation counts, because Python 3.14.0 to 3.14.4 never report an automatic collection as a full one.
         if phase == "start":
             self._begun_s = self._clock.monotonic()
         elif self._clock.monotonic() - self._begun_s > _PAUSE_S_MAX:

@@ -8,24 +8,26 @@ import gc
 import subprocess
 import sys
 
+import pytest
+
 from controlplane.base.clock import ManualClock
 from controlplane.base.processes.process import GcTuning, uncollected
 
 
 class SlowCollections:
-    """Makes each full collection take ``seconds`` on the clock."""
+    """Makes each collection take ``seconds`` on the clock."""
 
     def __init__(self, clock: ManualClock, seconds: float) -> None:
         self._clock = clock
         self._seconds = seconds
 
     def __call__(self, phase: str, info: dict[str, int]) -> None:
-        if phase == "stop" and info["generation"] == 2:
+        if phase == "stop":
             self._clock.advance(self._seconds)
 
 
-def freezes(seconds: float) -> bool:
-    """Whether a full collection of this duration freezes the surviving objects."""
+def freezes(seconds: float, generation: int) -> bool:
+    """Whether a collection of this duration freezes the surviving objects."""
     clock = ManualClock()
     thresholds = gc.get_threshold()
     slow = SlowCollections(clock, seconds)
@@ -35,9 +37,7 @@ def freezes(seconds: float) -> bool:
     try:
         at_start = gc.get_freeze_count()
         kept = [[n] for n in range(10_000)]
-        gc.collect(1)
-        assert gc.get_freeze_count() <= at_start, "only a full collection freezes"
-        gc.collect(2)
+        gc.collect(generation)
         # Some objects that were frozen earlier may have been freed, because tests leave threads behind.
         return gc.get_freeze_count() >= at_start + len(kept) // 2
     finally:
@@ -47,12 +47,14 @@ def freezes(seconds: float) -> bool:
         assert gc.get_threshold() == thresholds
 
 
-def test_a_long_full_collection_is_the_last_over_what_survived_it() -> None:
-    assert freezes(1.0)
+@pytest.mark.parametrize("generation", [1, 2])
+def test_a_slow_collection_of_any_generation_freezes_its_survivors(generation: int) -> None:
+    """Python 3.14.4 reports every automatic collection as generation 1."""
+    assert freezes(1.0, generation)
 
 
 def test_a_short_full_collection_freezes_nothing() -> None:
-    assert not freezes(0.0)
+    assert not freezes(0.0, 2)
 
 
 #: This runs in a process of its own: garbage collection is a setting of the whole process, and here replicas may run in
