@@ -24,7 +24,7 @@ import yaml
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.formats.text import printable, read_text
-from controlplane.kube.encoding.documents import DocumentError, load_settings
+from controlplane.kube.encoding.documents import FALSE_BLANK, DocumentError, load_settings
 
 __all__ = ["Section", "nearest", "read_config", "read_settings", "read_settings_file"]
 
@@ -206,7 +206,16 @@ class Section:
 
     def _message(self, why: str, path: _Path, shown: str) -> str:
         line = _line(self._file.text, (*self._path, *path))
+        why += _false_blank(self._file.text, first=line or 1)
         return printable(f"{self._file.path}{f', line {line}' if line else ''}: {f'{shown}: ' if shown else ''}{why}")
+
+
+def _false_blank(text: str, *, first: int) -> str:
+    """Return a hint if a no-break space has turned a mapping or a list into a text, in this line or the next."""
+    for number, line in enumerate(text.split("\n")[first - 1 : first + 1], first):
+        if FALSE_BLANK.search(line):
+            return f"; line {number} has {_CAUSES['no-break space']}"
+    return ""
 
 
 def nearest(name: str, known: Collection[str]) -> str | None:
@@ -261,7 +270,7 @@ def read_settings(file: Path, *, has_secrets: bool = False, bytes_max: int = _BY
     except DocumentError as error:
         raise ConfigError(f"{file}: {_syntax_error(error.message, text)}") from None
     if not isinstance(values, dict | None):
-        raise ConfigError(f"{file}: want names and values, such as `name: value`")
+        raise ConfigError(f"{file}: want names and values, such as `name: value`{_false_blank(text, first=1)}")
     return Section(_File(file, text, has_secrets), values or {}, written or {})
 
 

@@ -30,6 +30,7 @@ from controlplane.kube.errors import ApiError, bad_request
 __all__ = [
     "DEPTH_MAX",
     "DOCUMENT_BYTES_MAX",
+    "FALSE_BLANK",
     "DocumentError",
     "dump_yaml",
     "load_json",
@@ -390,8 +391,13 @@ def _check_size(size: int, bytes_max: int = DOCUMENT_BYTES_MAX) -> None:
         raise DocumentError(f"the document has {size} bytes; at most {bytes_max} are read")
 
 
+_COMMENT: Final = re.compile(r"\s*#")
+#: A no-break space after the first colon of a line, or after the dash of a list.
+FALSE_BLANK: Final = re.compile(r"^(?:[^:]*:|[ -]*-)\xa0")
+
+
 def _place(error: Exception, text: str) -> str:
-    """Return line, column and cause of a YAML error, with a hint for tabs and unquoted colons."""
+    """Return line, column and cause of a YAML error, with a hint for invisible characters and unquoted colons."""
     if isinstance(error, yaml.reader.ReaderError):  # its position counts bytes
         number = text.encode()[: error.position].count(b"\n") + 1
         return f"line {number}: {error.reason}"
@@ -400,6 +406,11 @@ def _place(error: Exception, text: str) -> str:
     if mark is None:
         return problem
     lines = text.split("\n")
+    # The parser takes `key:\xa0value` for the beginning of a long text, and complains only at the next key.
+    written = [number for number, one in enumerate(lines[: mark.line]) if one.strip() and not _COMMENT.match(one)]
+    for number in (*written[-1:], mark.line):
+        if number < len(lines) and (space := FALSE_BLANK.search(lines[number])):
+            return f"line {number + 1}, column {space.end()}: a no-break space (U+00A0) where a blank belongs"
     line = lines[mark.line] if mark.line < len(lines) else ""
     if "tab character" in problem or line[mark.column :].startswith("\t"):
         problem += "; indent with spaces" if "tab character" in problem else ": a tab; indent with spaces"
