@@ -18,6 +18,7 @@ from __future__ import annotations
 import base64
 import binascii
 import hashlib
+import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
@@ -32,7 +33,7 @@ from controlplane.api.kinds import BUILT_IN
 from controlplane.api.stored.storage import ENCRYPTED, REGISTRY, ClosedError, prefix_of
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
-from controlplane.kube.encoding.config_file import Section, read_config
+from controlplane.kube.encoding.config_file import Section, nearest, read_config
 
 __all__ = ["OWN_KEYS", "PLAIN", "ClosedError", "Encryption", "OpenedValue", "is_sealed", "key_name_of", "resource_at"]
 
@@ -54,6 +55,10 @@ _BUILT_IN: Final = {
     if kind.stored_kind is None
     for place in (kind.resource.encode(), prefix_of(kind)[len(_REGISTRY) : -1])
 }
+_BUILT_IN_GROUPS: Final = frozenset(kind.group for kind in BUILT_IN)
+_VERSION: Final = re.compile(r"v\d+((alpha|beta)\d+)?")
+#: The group of a custom kind has a dot.
+_CUSTOM: Final = re.compile(r"(\*|[a-z0-9-]+)(\.[a-z0-9-]+){2,}")
 
 
 class OpenedValue(NamedTuple):
@@ -299,9 +304,37 @@ def _named(entry: Section, names: list[str], number: int) -> tuple[str, str]:
         problem = "the same resource cannot be specified multiple times"
     elif (group, resource) == ("events.k8s.io", "events") or group == "extensions":
         problem = f"nothing is stored in the group {group!r}"
+    elif not _may_be_stored(group, resource):
+        problem = _unknown_resource(names[number])
     if problem:  # the value is not quoted, because it may be a key with the wrong indentation
         raise entry.invalid(f"Invalid value: {problem}", "resources", number)
     return group, resource
+
+
+def _may_be_stored(group: str, resource: str) -> bool:
+    """Whether a name in the file covers a built-in kind, or could cover a custom one."""
+    if group == "*" or (group, resource) in _BUILT_IN.values():
+        return True
+    if group in _BUILT_IN_GROUPS:
+        return resource == "*"
+    first, _, rest = group.partition(".")
+    if _VERSION.fullmatch(first) and rest in _BUILT_IN_GROUPS:  # kubectl's `deployments.v1.apps`
+        return False
+    return _CUSTOM.fullmatch(f"{resource}.{group}") is not None
+
+
+def _unknown_resource(name: str) -> str:
+    """Explain that a rule would encrypt nothing, and how to correct it without losing access to stored objects."""
+    names = {f"{resource}.{group}".removesuffix(".") for group, resource in _BUILT_IN.values()}
+    names |= {f"*.{group}" for group in _BUILT_IN_GROUPS}
+    first_word = re.split(r"[.,\s]", name)[0]
+    alike = sorted(one for one in names if one.startswith(first_word))
+    meant = nearest(name, alike or names) or next(iter(alike), None)
+    advice = f"did you mean {meant!r}?" if meant else "want PLURAL.GROUP, such as secrets or deployments.apps."
+    return (
+        f"no kind has this name, so the rule encrypts nothing; {advice} If the cluster has such objects already, "
+        "they are plain: list identity as the last provider until you have rewritten them"
+    )
 
 
 def _keys(provider: Section) -> Iterable[_Key]:

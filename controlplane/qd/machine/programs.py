@@ -18,6 +18,7 @@ from controlplane.local.environment import environment
 from controlplane.local.procfs import catches
 from controlplane.qd.machine.running import COMMAND, MAKE_ROOM, agent_argv, processes_of, replica_argv
 from controlplane.qd.machine.settings import MachineSettings, pki_of
+from controlplane.recovery.readability import read_encryption
 
 __all__ = ["command_of", "is_installed_build", "is_serving", "try_programs"]
 
@@ -56,7 +57,12 @@ def command_of(folder: Path) -> int:
 
 
 async def try_programs(folder: Path, machine: MachineSettings) -> None:
-    """Raise ConfigError if the installed release is incomplete, or refuses the machine's flags."""
+    """Raise ConfigError if the installed release is incomplete, or refuses the machine's flags or its file of keys."""
+    if machine.replica and (keys := machine.replica_flag("--encryption-provider-config")):
+        try:
+            await asyncio.to_thread(read_encryption, folder / keys)
+        except ConfigError as error:
+            raise ConfigError(f"the replica would not start: {error}. Nothing was changed") from error
     tls = pki_of(folder).files(machine.identities[0])
     for argv in [replica_argv] * machine.replica + [agent_argv] * machine.node:
         _, _, module, *flags = argv(machine, folder, tls)

@@ -185,6 +185,8 @@ class _Run:
             _tell(name, decided, self.caller.show)
             await self.lock.check_free()
             _refuse(name, decided)
+            if UpgradeStep.TRY in decided.steps:
+                await try_programs(self.folder, self.machine)
             await self._review(decided)
             return
         with suppress(StatusError):  # the plan checks this again, and waits for an election

@@ -45,7 +45,7 @@ def test_pods_whose_removal_hangs_do_not_count_as_removed(tmp_path: Path) -> Non
 async def test_a_release_that_hangs_at_its_trial_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(programs, "replica_argv", lambda *_: ["python", "-m", "controlplane"])
     with pytest.raises(ConfigError, match="no answer within"):
-        await programs.try_programs(tmp_path, MagicMock(replica=True, node=False, identities=MACHINE.identities))
+        await programs.try_programs(tmp_path, MachineSettings("m1", "127.0.0.1", node=False))
 
 
 def test_a_joining_machine_that_does_not_answer_is_unreachable() -> None:
