@@ -206,6 +206,21 @@ class Pki:
             self.reissue(identity, names)
         return files
 
+    def days_of(self, identity: Identity) -> int:
+        """Return the lifetime that the next certificate of ``identity`` keeps: that of its present one, or the default.
+
+        The end of the authority may have shortened a certificate. Only a user then keeps the short lifetime, because it
+        may have been the owner's choice, and a machine needs no such limit.
+        """
+        if not is_file(path := self.files(identity).cert):
+            return LEAF_DAYS
+        found = self._read(path)
+        days = max(1, round((found.not_after_s - found.issued_s) / 86_400))
+        is_shortened = any(found.not_after_s == authority.not_after_s for _, authority in self._authorities())
+        if is_shortened and (identity.kind is not IdentityKind.USER or identity == ADMIN):
+            return max(days, LEAF_DAYS)
+        return days
+
     def is_current(self, identity: Identity) -> bool:
         """Whether ``identity`` has a certificate of the newest authority, and it is not revoked."""
         if not (path := self.files(identity).cert).is_file() or self._read(path).is_revoked_by(self.revocations()):

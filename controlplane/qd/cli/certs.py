@@ -46,7 +46,9 @@ _WHERE = (
 
 _DAYS = Seconds(unit_s=86_400, is_whole=True)
 _days = click.option(
-    "--days", type=_DAYS, default=LEAF_DAYS, show_default=True, help="How long the certificate is valid."
+    "--days",
+    type=_DAYS,
+    help=f"How long the certificate is valid. Default: as long as the one that it replaces, or {LEAF_DAYS} days.",
 )
 _names = click.option(
     "--address",
@@ -114,8 +116,8 @@ def _trusted(pki: Pki) -> str:
 
 @certs.group()
 def issue() -> None:
-    """Make a certificate. It replaces an existing one with the same name, and keeps its addresses, groups and role
-    unless you give new ones."""
+    """Make a certificate. It replaces an existing one with the same name, and keeps its addresses, groups, role and
+    lifetime unless you give new ones."""
 
 
 def _authority(context: click.Context) -> Pki:
@@ -130,7 +132,7 @@ def _authority(context: click.Context) -> Pki:
 @_days
 @click.pass_context
 @coroutine
-async def member(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
+async def member(context: click.Context, name: str, addresses: tuple[str, ...], days: int | None) -> None:
     """Make a control-plane replica's certificate. It is valid for NAME, localhost and each --address, and for
     connections to other members."""
     _issue_for_machine(_authority(context), identity.member(name), addresses, days)
@@ -142,16 +144,16 @@ async def member(context: click.Context, name: str, addresses: tuple[str, ...], 
 @_days
 @click.pass_context
 @coroutine
-async def node(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
+async def node(context: click.Context, name: str, addresses: tuple[str, ...], days: int | None) -> None:
     """Make the certificate of the agent of node NAME. It cannot be used for another node."""
     _issue_for_machine(_authority(context), identity.node(name), addresses, days)
 
 
-def _issue_for_machine(pki: Pki, who: identity.Identity, addresses: tuple[str, ...], days: int) -> None:
+def _issue_for_machine(pki: Pki, who: identity.Identity, addresses: tuple[str, ...], days: int | None) -> None:
     if not addresses:
         earlier = _earlier_certificate(pki, who)
         addresses = tuple(earlier.names) if earlier is not None else ("127.0.0.1",)
-    _print([pki.issue(who, list(dict.fromkeys([who.name, "localhost", *addresses])), days=days)])
+    _print([pki.issue(who, list(dict.fromkeys([who.name, "localhost", *addresses])), days=days or pki.days_of(who))])
 
 
 def _earlier_certificate(pki: Pki, who: identity.Identity) -> Certificate | None:
@@ -204,7 +206,7 @@ async def user(
     context: click.Context,
     name: str,
     groups: tuple[str, ...],
-    days: int,
+    days: int | None,
     kubeconfig: Path | None,
     embed_certs: bool,
     role: str | None,
@@ -230,7 +232,7 @@ async def user(
     elif kubeconfig is not None and identity.LIMITED in who.organizations:
         namespace = await namespace_of_role(settings_of(context), who)
     had_certificate = pki.is_current(who)
-    issued = pki.issue(who, days=days)
+    issued = pki.issue(who, days=days or pki.days_of(who))
     if role:
         err.print(f"{name} has the role {role} in {f'the namespace {namespace}' if namespace else 'all namespaces'}")
         if had_certificate:
@@ -319,7 +321,7 @@ async def _servers_of_machines(settings: CliSettings) -> dict[str, dict[str, str
 @_days
 @click.pass_context
 @coroutine
-async def renew(context: click.Context, names: tuple[str, ...], days: int) -> None:
+async def renew(context: click.Context, names: tuple[str, ...], days: int | None) -> None:
     """Renew the certificates of NAMES (r1, node-1, admin), or all of them, with new keys.
 
     A CA that was made while the clock was ahead is made valid too.
@@ -336,7 +338,8 @@ async def renew(context: click.Context, names: tuple[str, ...], days: int) -> No
             f"the CA or its revocation list was not valid yet, and is now: copy {_trusted(pki)} to all machines "
             "and clients that have a copy, and make new join tokens"
         )
-    _print([pki.renew(issued.path, days=days) for issued in leaves if not names or issued.path.stem in names])
+    chosen = [issued for issued in leaves if not names or issued.path.stem in names]
+    _print([pki.renew(one.path, days=days or pki.days_of(one.certificate.identity)) for one in chosen])
 
 
 @certs.command()

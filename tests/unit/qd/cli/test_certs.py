@@ -61,6 +61,32 @@ def test_what_is_listed_is_listed_for_programs_too(folder: Path) -> None:
     assert alice["file"] == str(folder / "users/alice.crt")
 
 
+def days_left(folder: Path) -> dict[str, int]:
+    rows = json.loads(certs(folder, "show", "-o", "json").stdout)
+    return {row["who"]: round(row["seconds_left"] / 86_400) for row in rows}
+
+
+@pytest.mark.parametrize("again", [("issue", "user", "guest", "--group", "reviewers"), ("renew",), ("renew", "guest")])
+def test_a_certificate_keeps_its_lifetime_unless_days_are_given(folder: Path, again: tuple[str, ...]) -> None:
+    certs(folder, "init")
+    certs(folder, "issue", "user", "guest", "--days", "7")
+    before = serial(folder, "users/guest.crt")
+    certs(folder, *again)
+    assert serial(folder, "users/guest.crt") != before
+    assert days_left(folder)["user guest"] == 7
+    certs(folder, *again, "--days", "30")
+    assert days_left(folder)["user guest"] == 30
+
+
+def test_the_end_of_an_old_ca_does_not_shorten_the_later_certificates_of_a_machine(folder: Path) -> None:
+    certs(folder, "init", "--days", "10")
+    certs(folder, "issue", "member", "r1")
+    certs(folder, "init", "--force", "--yes")
+    certs(folder, "renew")
+    left = days_left(folder)
+    assert (left["member r1"], left["user admin"]) == (365, 365)
+
+
 def test_renewal_keeps_who_it_is_and_changes_the_rest(folder: Path) -> None:
     certs(folder, "init")
     certs(folder, "issue", "member", "r1", "-a", "10.0.0.1")
