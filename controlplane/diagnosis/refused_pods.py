@@ -46,7 +46,7 @@ async def read_refusal_findings(client: ApiClient) -> list[ClusterFinding]:
 
 
 async def _of_workload(client: ApiClient, kind: str, namespace: str, name: str) -> list[ClusterFinding]:
-    from controlplane.api.admission.pod_security import allowing_command, refused_by_default  # a slow import
+    from controlplane.api.admission.pod_security import refused_by_default, waiver_for  # a slow import
 
     stored = await client.get(info_of(_CREATORS[kind]).as_type, name, namespace=namespace, serializable=True)
     workload, _ = read_message(stored, _CREATORS[kind])
@@ -55,5 +55,6 @@ async def _of_workload(client: ApiClient, kind: str, namespace: str, name: str) 
     if not reasons or getattr(workload.spec, "replicas", 1) == 0:
         return []
     what = f"its namespace has no Pod Security label, so the level baseline refuses its pods: {', '.join(reasons)}"
-    remedy = f"Change the pods, or let the namespace's users control the nodes: `{allowing_command(namespace)}`"
+    waiver = waiver_for(reasons)
+    remedy = f"Change the pods, or let the namespace's users {waiver.price}: `{waiver.command(namespace)}`"
     return [ClusterFinding("pods_refused", what, remedy, f"{kind} {namespace}/{name}")]

@@ -7,7 +7,7 @@ refused, but they cause warnings, so that their owners learn of the problem befo
 Unlike in Kubernetes, a role in one namespace must not lead to the files of a node. So the plugin ``DefaultPodSecurity``
 adds three rules to a cluster that several people use:
 
-1. A namespace without the label enforces ``baseline``, except ``kube-system``.
+1. A namespace without the label enforces ``baseline``, except ``kube-system``. It also refuses volumes such as ``nfs``.
 2. Only a role of the whole cluster can change the enforced level.
 3. Only users with such a role can enter a running pod that the namespace would refuse under ``baseline``.
 """
@@ -24,7 +24,14 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.access.gate import Access
 from controlplane.api.access.node_authorizer import node_of
 from controlplane.api.admission.newcomers import Newcomers
-from controlplane.api.admission.pod_security_standards import LATEST, LEVELS, Violation, violations
+from controlplane.api.admission.pod_security_standards import (
+    LATEST,
+    LEVELS,
+    SHARED_STORAGE,
+    Violation,
+    shared_storage,
+    violations,
+)
 from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind, invalid, kind_of_resource
 from controlplane.api.request import Request
@@ -39,7 +46,7 @@ from controlplane.kube.objects import BACKUP_HOOK, MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
-__all__ = ["ENFORCE_LABEL", "PodSecurity", "allowing_command", "refused_by_default"]
+__all__ = ["ENFORCE_LABEL", "PodSecurity", "Waiver", "refused_by_default", "waiver_for"]
 
 _audit = logging.getLogger("quarterdeck.audit")
 
@@ -55,17 +62,24 @@ _EXAMINED_MAX: Final = 3_000
 
 
 class PodSecurityLevel(NamedTuple):
-    """A Pod Security level and the minor version of the standards that defines it. None is the newest version."""
+    """A Pod Security level and the minor version of the standards that defines it. None is the newest version.
+
+    ``is_default`` means that no label has chosen the level.
+    """
 
     level: str = LEVELS[0]
     version: int | None = None
+    is_default: bool = False
 
     def __str__(self) -> str:
         return f"{self.level}:{'latest' if self.version is None else f'v1.{self.version}'}"
 
     def violations(self, annotations: Mapping[str, str], spec: Any) -> list[Violation]:
         """Return the violations of this policy in a pod."""
-        return violations(self.level, LATEST if self.version is None else self.version, annotations, spec)
+        found = violations(self.level, LATEST if self.version is None else self.version, annotations, spec)
+        if self.is_default and (storage := shared_storage(spec)):
+            found.append(storage)
+        return found
 
 
 class NamespacePodSecurity(NamedTuple):
@@ -104,13 +118,25 @@ def refused_by_default(namespace: Namespace, pod: Any) -> list[str]:
     meta = namespace.metadata
     if not _has_default(meta.name, meta.labels):
         return []
-    policy = policies_of(_with_default(meta.name, meta.labels), FieldErrors()).enforce
+    policy = _policies_with_default(meta.name, meta.labels).enforce
     return [one.reason for one in policy.violations(pod.metadata.annotations, pod.spec)]
 
 
-def allowing_command(namespace: str) -> str:
-    """Return the command that allows all pods in a namespace without the label."""
-    return f"kubectl label namespace {namespace} {ENFORCE_LABEL}={_PRIVILEGED}"
+class Waiver(NamedTuple):
+    """A level for a namespace, and what it lets the users of that namespace do."""
+
+    level: str
+    price: str
+
+    def command(self, namespace: str) -> str:
+        return f"kubectl label namespace {namespace} {ENFORCE_LABEL}={self.level}"
+
+
+def waiver_for(reasons: Iterable[str]) -> Waiver:
+    """Return the strictest level that accepts a pod which the default refuses for these reasons."""
+    if set(reasons) == {SHARED_STORAGE}:
+        return Waiver(_BASELINE, "mount any share that trusts the nodes")
+    return Waiver(_PRIVILEGED, "control the nodes")
 
 
 class PodSecurity:
@@ -159,18 +185,18 @@ class PodSecurity:
         if not self._is_shared() or await self._may_choose_level(request, meta.namespace):
             return
         labels = (await self._store.require(_NAMESPACES, "", meta.namespace)).message().metadata.labels
-        enforced = policies_of(_with_default(meta.namespace, labels), FieldErrors()).enforce
+        enforced = _policies_with_default(meta.namespace, labels).enforce
         if enforced.level == _PRIVILEGED:
             return
         policy = enforced._replace(level=_BASELINE)
-        if found := _text(policy.violations(meta.annotations, pod.spec)):
-            which = f'a pod that violates PodSecurity "{policy}": {found}'
+        if found := policy.violations(meta.annotations, pod.spec):
+            which = f'a pod that violates PodSecurity "{policy}": {_text(found)}'
         elif MIRROR_ANNOTATION in meta.annotations:  # users can write a harmless mirror pod with the same name
             which = "a static pod"
         else:
             return
         text = f'pods "{meta.name}" is forbidden: only an administrator may enter {which}'
-        raise ApiError(Code.PERMISSION_DENIED, f"{text}. {_advice(meta.namespace, labels)}", reason="Forbidden")
+        raise ApiError(Code.PERMISSION_DENIED, f"{text}. {_advice(meta.namespace, labels, found)}", reason="Forbidden")
 
     async def _may_choose_level(self, request: Request, namespace: str) -> bool:
         """Return whether a role of the whole cluster lets the caller change a Namespace."""
@@ -194,10 +220,12 @@ class PodSecurity:
         by_default = _has_default(namespace, labels) and not is_mirror and self._is_shared()
         if not labels and not by_default:
             return
-        policies = policies_of(_with_default(namespace, labels) if by_default else labels, FieldErrors())
+        policies = _policies_with_default(namespace, labels) if by_default else policies_of(labels, FieldErrors())
         pod = obj if kind is _PODS else reduce(getattr, kind.template, obj)
-        found = {policy: _text(policy.violations(pod.metadata.annotations, pod.spec)) for policy in set(policies)}
-        advice = f". {_advice(namespace, labels)}" if by_default and found[policies.enforce] else ""
+        broken = {policy: policy.violations(pod.metadata.annotations, pod.spec) for policy in set(policies)}
+        found = {policy: _text(some) for policy, some in broken.items()}
+        refused = broken[policies.enforce]
+        advice = f". {_advice(namespace, labels, refused)}" if by_default and refused else ""
         if found[policies.audit]:
             said = f'would violate PodSecurity "{policies.audit}": {found[policies.audit]}'
             warnings.annotate(f"{_PREFIX}audit-violations", said)
@@ -233,8 +261,10 @@ class PodSecurity:
         if self._is_shared():
             if not await self._may_choose_level(request, name):
                 raise write.forbidden(f"a role in the namespace is not enough to change the label {ENFORCE_LABEL}")
-            policy = policies_of(_with_default(name, labels), FieldErrors()).enforce
+            policy = _policies_with_default(name, labels).enforce
         is_relaxed = policy.version == before.version and LEVELS.index(policy.level) <= LEVELS.index(before.level)
+        if policy.is_default:
+            is_relaxed = False
         if policy.level != _PRIVILEGED and not is_relaxed and request.warnings.is_read:
             request.warnings.warn(await self._existing(name, policy))
 
@@ -262,14 +292,22 @@ def _has_default(namespace: str, labels: Mapping[str, str]) -> bool:
     return ENFORCE_LABEL not in labels and namespace != "kube-system"
 
 
-def _with_default(namespace: str, labels: Mapping[str, str]) -> Mapping[str, str]:
-    return {**labels, ENFORCE_LABEL: _BASELINE} if _has_default(namespace, labels) else labels
+def _policies_with_default(namespace: str, labels: Mapping[str, str]) -> NamespacePodSecurity:
+    """Return the policies of a namespace in a cluster that several people use."""
+    if not _has_default(namespace, labels):
+        return policies_of(labels, FieldErrors())
+    baseline = policies_of({**labels, ENFORCE_LABEL: _BASELINE}, FieldErrors())
+    default = baseline.enforce._replace(is_default=True)
+    return baseline._replace(enforce=default, warn=default if baseline.warn == baseline.enforce else baseline.warn)
 
 
-def _advice(namespace: str, labels: Mapping[str, str]) -> str:
-    """Name the command that allows all pods in a namespace, and its price."""
-    command = allowing_command(namespace) + " --overwrite" * (ENFORCE_LABEL in labels)
-    return f"To let the namespace's users control the nodes with such pods, an administrator can run: {command}"
+def _advice(namespace: str, labels: Mapping[str, str], found: Iterable[Violation]) -> str:
+    """Name the command that allows pods with these violations in a namespace, and its price."""
+    waiver = waiver_for(one.reason for one in found)
+    command = waiver.command(namespace)
+    if ENFORCE_LABEL in labels:
+        command += " --overwrite"
+    return f"To let the namespace's users {waiver.price} with such pods, an administrator can run: {command}"
 
 
 def _text(found: Iterable[Violation]) -> str:

@@ -4,7 +4,8 @@ https://kubernetes.io/docs/concepts/security/pod-security-standards/ describes t
 standards of an older release, so each control states the first minor version that it applies to. The messages are those
 of kube-apiserver, because users search for them.
 
-One control is our own, and applies to every version: ``image: host`` is privileged.
+One control is our own, and applies to every version: ``image: host`` is privileged. Another, :func:`shared_storage`,
+applies only to namespaces without a label.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 
-__all__ = ["LATEST", "LEVELS", "Violation", "violations"]
+__all__ = ["LATEST", "LEVELS", "SHARED_STORAGE", "Violation", "shared_storage", "violations"]
 
 #: The levels, from the most permissive to the strictest.
 LEVELS: Final = ("privileged", "baseline", "restricted")
+SHARED_STORAGE: Final = "shared storage"
 #: Minor version of the newest standards that are implemented here.
 LATEST: Final = int(kubernetes_version().partition(".")[2])
 
@@ -108,6 +110,20 @@ def violations(level: str, version: int, annotations: Mapping[str, str], spec: P
     replaced = {one.replaces for one in holding}
     found = (one.check(pod) for one in holding if one.check not in replaced)
     return [one for one in found if one is not None]
+
+
+def shared_storage(spec: PodSpec) -> Violation | None:
+    """Report the volumes that name storage outside the pod's namespace, such as an NFS export.
+
+    The node would mount it with its own rights, and it may hold the cluster's backups. ``baseline`` has its own
+    control for ``hostPath``.
+    """
+    types = {volume.name: field.name for volume in spec.volumes for field, _ in volume.volumeSource.ListFields()}
+    bad = {name: kind for name, kind in types.items() if kind not in _VOLUMES and kind != "hostPath"}
+    if not bad:
+        return None
+    kinds = _quoted(sorted(set(bad.values())))
+    return Violation(SHARED_STORAGE, f"{_listed('volume', list(bad))} must use a claim instead of {kinds}")
 
 
 # -- baseline -------------------------------------------------------------------------------------------------------

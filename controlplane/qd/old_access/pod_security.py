@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controlplane.api.admission.newcomers import GRANTING, access_given_by
-from controlplane.api.admission.pod_security import ENFORCE_LABEL, refused_by_default
+from controlplane.api.admission.pod_security import ENFORCE_LABEL, refused_by_default, waiver_for
 from controlplane.base.security.sharing import OWNERS_PROGRAMS
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
@@ -40,7 +40,7 @@ def _reliance(source: PodSource, namespaces: dict[str, Namespace]) -> Reliance |
     if namespace is None or is_mirror or not (reasons := refused_by_default(namespace, source.pod)):
         return None
     effect = f"running pods go on, but new ones will be refused ({', '.join(reasons)})"
-    return Reliance(str(source), effect, grants.set_label(namespace, ENFORCE_LABEL, "privileged"))
+    return Reliance(str(source), effect, grants.set_label(namespace, ENFORCE_LABEL, waiver_for(reasons).level))
 
 
 def _is_shared(cluster: OldCluster) -> bool:

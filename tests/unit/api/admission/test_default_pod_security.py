@@ -120,6 +120,25 @@ async def test_a_namespace_without_the_label_enforces_baseline_and_the_refusal_n
     await machine.apply(pod())
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        {"nfs": {"server": "nas", "path": "/backups"}},
+        {"iscsi": {"targetPortal": "nas:3260", "iqn": "iqn.2001-04.com.example:backups", "lun": 0}},
+    ],
+)
+async def test_only_a_label_lets_a_pod_name_shared_storage_and_baseline_is_enough(machine: Replica, source: Json):
+    """Regression: a user with `edit` could mount the export with the cluster's backups."""
+    mounting = pod({**PLAIN, "volumes": [{"name": "v", **source}]})
+    with pytest.raises(RefusedError, match=f'shared storage .volume "v" must use a claim.* {ENFORCE}=baseline$'):
+        await machine.apply(mounting)
+    await machine.apply(
+        pod({**PLAIN, "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}, name="c")
+    )
+    await machine.apply(labelled(**{ENFORCE: "baseline"}))
+    await machine.apply(mounting)
+
+
 @pytest.mark.parametrize("label", ["warn", "audit"])
 async def test_the_other_labels_do_not_replace_the_default(machine: Replica, label: str):
     await machine.apply(labelled(**{f"pod-security.kubernetes.io/{label}": "privileged"}))
