@@ -174,6 +174,7 @@ async def _serve(config: AgentConfig) -> None:
 # Until `qd upgrade` restarts it, a `qd server` of 0.9.0 passes this flag to the newly installed agent.
 @click.option("--strict-pods", is_flag=True, hidden=True, expose_value=False)
 @click.option("--local-node", "is_local", is_flag=True, envvar="QUARTERDECK_LOCAL_NODE", hidden=True)
+@click.option("--only-own-user", is_flag=True, hidden=True)
 @click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
 @click.option(
     "--start-alone/--no-start-alone",
@@ -288,6 +289,7 @@ def main(
     discover: bool,
     start_alone: bool,
     is_local: bool,
+    only_own_user: bool,
     format_blank_devices: bool,
     allowed_unsafe_sysctls: str,
     shutdown_grace_s: float,
@@ -345,6 +347,7 @@ def main(
             discover=discover,
             start_alone=start_alone,
             is_local=is_local,
+            only_own_user=only_own_user,
             format_blank_devices=format_blank_devices,
             allowed_sysctls=tuple(allowed_unsafe_sysctls.replace(",", " ").split()),
             shutdown_grace_s=shutdown_grace_s,

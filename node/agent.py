@@ -276,6 +276,7 @@ class Agent:
             usage_paths=self._usage_paths,
             pod_logs=config.collected_logs,
             more_metrics=self._more_metrics,
+            only_own_user=config.only_own_user,
         )
         self._http = self._http_server(config.metrics_listen, web.get("/traffic", self._traffic_check))
         #: The server that replicas reach at the node's address, for the subresource nodes/proxy.

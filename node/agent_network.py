@@ -200,6 +200,7 @@ class AgentNetwork:
                 place=place,
                 silence=self._silence,
                 gate=self.gate,
+                has_private_api=config.only_own_user,
             )
         if (why := nftables.missing()) is not None:
             raise ConfigError(f"--proxy-mode nftables {why}")

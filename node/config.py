@@ -80,6 +80,7 @@ class AgentConfig:
         discover: also use replicas that other replicas announce, not only ``endpoints``.
         start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
         is_local: whether the node belongs to a local cluster.
+        only_own_user: whether the agent's port and the API's Service refuse other users. For the node of a test.
         allowed_sysctls: the unsafe sysctls that pods may set, as names or patterns with ``*``.
         format_blank_devices: create a file system on the block device of a ``local`` volume if it is blank.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
@@ -140,6 +141,7 @@ class AgentConfig:
     provider_id: str = ""
     start_alone: bool = True
     is_local: bool = False
+    only_own_user: bool = False
     kubelet_port: int | None = None
     reset_after_s: float = PULSE_DEAD_S
     allowed_sysctls: tuple[str, ...] = ()

@@ -6,7 +6,7 @@ to date. ``firewall`` lets the packets of pods pass the rules of other programs,
 ``isolation`` decides what NetworkPolicies allow, in the terms of ``allowances``, and ``policy_gate`` enforces that in
 the processes that relay connections.
 
-``stand_in`` serves Services while an agent is replaced.
+``stand_in`` serves Services while an agent is replaced. ``own_user`` keeps other users out of the clusters of tests.
 
 ``pulse`` finds silent machines. ``conntrack`` reads and changes the kernel's connections, and ``tickle`` makes clients
 notice that theirs are lost. ``serving`` is an agent's report on the movable addresses, which ``serving_link`` renews.

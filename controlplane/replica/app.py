@@ -387,7 +387,7 @@ class App:
         self._early = PendingConnections()
         self._kubernetes: KubernetesApi | None = None
         self._server = grpc_server.new_server(
-            grpc_server.ServerOptions(front=config.grpc_front),
+            grpc_server.ServerOptions(front=config.grpc_front, admits=config.admits),
             clock=self._machine_clock,
             interceptors=[*revoking, *recording, flow, *guard, maintenance, StreamGuard(self._streams)],
             http1=self._http_connection,

@@ -61,6 +61,7 @@ from controlplane.store.store import Alarms, Store
 from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.handlers import FanOutRegistrar, HandlerTable
 from controlplane.transport.interceptors import StatusInterceptor
+from controlplane.transport.ports.listener import Listener
 from controlplane.transport.tls import Reloader, auth_context_of
 
 if TYPE_CHECKING:
@@ -268,6 +269,7 @@ class EmbeddedBackend:
             tls=tls,
             dial=dict(config.dial),
             listen=config.listen_peer or None,
+            listener=partial(Listener, admits=config.admits),
             address=config.me.peer if self._knows_its_address else None,
             reserve_bytes=config.disk_reserve_bytes,
             busy_s=runnable_s,

@@ -24,6 +24,7 @@ from controlplane.external_etcd.config import LEASE_TTL_S, StoreConfig
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig
 from controlplane.recovery.config import BackupConfig
+from controlplane.transport.ports.listener import Admits
 from controlplane.transport.tls import TlsFiles
 
 if TYPE_CHECKING:  # imports the whole gRPC server, which commands that only read settings do not need
@@ -110,6 +111,7 @@ class ReplicaConfig:
             certificates of that authority. None: connections are not encrypted, and every client that reaches a port is
             trusted.
         insecure_without_tls: whether a replica without ``tls`` may use addresses outside loopback.
+        admits: decides whether the ports for clients and peers serve a connection. None: they serve every one.
         accept_tokens: whether clients may use a service account's token instead of a certificate. Then clients without
             a certificate can complete the TLS handshake of the client and HTTP ports, but all their requests without a
             valid token are refused. Only with the front "h2".
@@ -174,6 +176,7 @@ class ReplicaConfig:
     disk_reserve_bytes: int = 0
     store_lease_s: int = LEASE_TTL_S
     insecure_without_tls: bool = False
+    admits: Admits | None = None
     shutdown_grace_ms: int = 0
     local_folder: Path | None = None
 

@@ -46,7 +46,7 @@ class RealNode:
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "node", "--name", _NAME, "--endpoints", endpoint, "--state-dir", str(directory),
-                 "--stop-pods", "--shutdown-grace", "1"],
+                 "--stop-pods", "--shutdown-grace", "1", "--only-own-user"],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=directory.parent, env={**os.environ, **path},
             )  # fmt: skip
         guard.watch(self._process.pid)

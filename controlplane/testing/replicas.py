@@ -18,6 +18,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiError
 from controlplane.local.ports import free_port, is_free
+from controlplane.network.own_user import is_from_own_user
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.raft.config import MemberConfig
 from controlplane.replica.app import App
@@ -62,7 +63,7 @@ class InProcessReplica:
 
 
 class InProcessReplicas:
-    """The replicas of one cluster.
+    """The replicas of one cluster. They have no certificates, and serve only this user.
 
     Args:
         size: number of replicas.
@@ -76,6 +77,7 @@ class InProcessReplicas:
         self._clock = clock
         self._agents = agents
         members = tuple(MemberConfig(f"r{number}", *_free_addresses()) for number in range(1, size + 1))
+        settings["admits"] = is_from_own_user
         self._configs = [
             ReplicaConfig(name=member.name, data_dir=directory / member.name, initial_cluster=members, **settings)
             for member in members
@@ -109,7 +111,7 @@ class InProcessReplicas:
                 if not made.keys() <= self.running.keys():
                     await asyncio.gather(*(replica.kill() for replica in made.values()))
         if not self.port:
-            listening = bind("127.0.0.1", 0)
+            listening = bind("127.0.0.1", 0, admits=is_from_own_user)
             self.port = listening[0].getsockname()[1]
             self._listener.start(listening)
         while not await self._has_begun():

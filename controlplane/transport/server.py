@@ -24,6 +24,7 @@ from controlplane.base.processes.options import split_address
 from controlplane.base.releases import SAME_RELEASE
 from controlplane.transport.h2.server import H2Server
 from controlplane.transport.interceptors import StatusInterceptor
+from controlplane.transport.ports.listener import Admits
 from controlplane.transport.tls import Reloader, warn_if_open
 
 __all__ = ["FRONTS", "Front", "HealthService", "ServerOptions", "add_reflection", "listen", "new_server"]
@@ -56,6 +57,7 @@ class ServerOptions:
             clients ping every second to detect a paused replica within two seconds.
         keepalive_time_ms: interval between pings on an idle connection.
         keepalive_timeout_ms: timeout for the answer to a ping, after which the connection is closed.
+        admits: decides whether a new connection is served (front h2 only). None: every connection is.
     """
 
     front: Front = "h2"
@@ -66,6 +68,7 @@ class ServerOptions:
     keepalive_min_time_ms: int = 300
     keepalive_time_ms: int = 7_200_000
     keepalive_timeout_ms: int = 20_000
+    admits: Admits | None = None
 
     def channel_args(self) -> list[tuple[str, int]]:
         """The options as channel arguments of gRPC core."""

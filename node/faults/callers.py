@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.network import netlink
+from controlplane.network.own_user import socket_owner
 from node.faults.orders import CallerPod
 from node.layout import read_json
 from node.proxy.balancer import Endpoint
@@ -21,7 +20,6 @@ from node.runtime import procs
 
 __all__ = ["Callers"]
 
-_INODE_OFFSET: Final = 68
 #: The assumed age of the processes that exist at the first check.
 _SETTLED_S: Final = 3.0
 
@@ -73,17 +71,12 @@ class Callers:
 
 
 def _inode(client: Endpoint, server: Endpoint, protocol: int) -> int:
-    """Return the inode of a client's socket, or 0 if it is closed. See sock_diag(7), whose UDP part swaps the ends."""
-    near, far = (client, server) if protocol == socket.IPPROTO_TCP else (server, client)
-    ends = struct.pack("!HH16s16s", near[1], far[1], socket.inet_aton(near[0]), socket.inet_aton(far[0]))
-    body = struct.pack("=BBxxi36sIq", socket.AF_INET, protocol, -1, ends, 0, -1)
-    with netlink.open_socket(netlink.SOCK_DIAG) as link:
-        netlink.send(link, netlink.SOCK_DIAG_BY_FAMILY, body)
-        try:
-            answer = next(netlink.answers(link))
-        except OSError:  # the kernel does not know the socket
-            return 0
-    return int(struct.unpack_from("=I", answer, _INODE_OFFSET)[0])
+    """Return the inode of a client's socket, or 0 if it is closed."""
+    try:
+        _, inode = socket_owner(client, server, protocol)
+    except OSError:  # the kernel does not know the socket
+        return 0
+    return inode
 
 
 def _holds(pid: str, link: str) -> bool:

@@ -18,6 +18,7 @@ from typing import Protocol, cast
 from controlplane.base.clock import Clock
 from controlplane.base.host.low_ports import on_host
 from controlplane.kube.api_service import NAME, NAMESPACE
+from controlplane.network.own_user import is_from_own_user
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
@@ -68,6 +69,7 @@ class TcpFrontend:
         self._gate = gate
         self.balancer = balancer
         self.service = ""
+        self.only_own_user = False
         self.interceptor: Interceptor | None = None
         self._anywhere = anywhere
         self._shared = shared
@@ -151,6 +153,9 @@ class TcpFrontend:
                 return
             if len(self._sides) + len(self._accepted) >= 2 * CONNECTIONS_MAX:
                 metrics.FAILED.labels("too-many").inc()
+                _reset(connection)
+                continue
+            if self.only_own_user and not is_from_own_user(connection):
                 _reset(connection)
                 continue
             connection.setblocking(False)

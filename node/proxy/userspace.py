@@ -20,6 +20,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.host.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ObjectSource
+from controlplane.kube.api_service import NAME, NAMESPACE
 from controlplane.network.policy_gate import NO_POLICIES, PolicyGate
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
@@ -38,7 +39,10 @@ DRAIN_S = 0.5
 
 
 class UserspaceProxy(ServiceProxy):
-    """Serves all Service addresses in this process. When it stops, connections get ``drain_s`` seconds to end."""
+    """Serves all Service addresses in this process. When it stops, connections get ``drain_s`` seconds to end.
+
+    With ``has_private_api``, only this user may connect to the API's Service. Such replicas trust the proxy's user.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,9 @@ class UserspaceProxy(ServiceProxy):
         drain_s: float | None = None,
         silence: SilentMachines | None = None,
         gate: PolicyGate = NO_POLICIES,
+        has_private_api: bool = False,
     ) -> None:
+        self._has_private_api = has_private_api
         self._gate = gate
         self._drain_s = DRAIN_S if drain_s is None else drain_s
         super().__init__(client, clock=clock, rand=rand, report=report, place=place, silence=silence)
@@ -135,6 +141,8 @@ class UserspaceProxy(ServiceProxy):
             kind = TcpFrontend if frontend.protocol == "TCP" else UdpFrontend
             balancer = Balancer(self._rand.randint(0, 1_000_000))
             running = kind(frontend.ip, frontend.port, balancer, self._clock, anywhere=wanted.external, gate=self._gate)
+        if isinstance(running, TcpFrontend):
+            running.only_own_user = self._has_private_api and (wanted.namespace, wanted.service) == (NAMESPACE, NAME)
         running.balancer.update(wanted.endpoints, wanted.affinity_s, wanted.sources, wanted.ending)
         try:
             await running.start()

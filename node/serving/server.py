@@ -20,6 +20,7 @@ from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.processes.options import split_address
 from controlplane.base.security.identity import Identity, IdentityKind
 from controlplane.client.reviews import Reviews
+from controlplane.network.own_user import is_from_own_user
 from controlplane.pb.quarterdeck.v1.api_pb2 import (
     ExecInput,
     ForwardInput,
@@ -94,6 +95,7 @@ class AgentServer(AgentServicer):
         usage_paths: UsagePaths | None = None,
         more_metrics: Callable[[], Awaitable[bytes]] | None = None,
         pod_logs: Path | None = None,
+        only_own_user: bool = False,
     ) -> None:
         """
         Args:
@@ -106,7 +108,9 @@ class AgentServer(AgentServicer):
             usage: measures containers. The server runs it. None: the server creates one.
             usage_paths, more_metrics: see :class:`HttpsApi`.
             pod_logs: see :func:`pod_routes`.
+            only_own_user: without ``tls``, refuse the connections of other users.
         """
+        self._only_own_user = only_own_user
         self._volume_jobs = volume_jobs
         self._images = images
         self._volumes = volumes
@@ -135,11 +139,13 @@ class AgentServer(AgentServicer):
 
     async def start(self, listen: str) -> None:
         """Bind the address and start the server. Raises ConfigError: the address cannot be bound."""
-        if self._https is None:
-            self._server = new_server(replace(_OPTIONS, front="grpcio"))
-        else:
+        if self._https is not None:
             http = await self._https.start()
             self._server, self._kubelet_server = new_server(_OPTIONS, http1=http), new_server(_OPTIONS, http1=http)
+        elif self._only_own_user:
+            self._server = new_server(replace(_OPTIONS, admits=is_from_own_user))
+        else:
+            self._server = new_server(replace(_OPTIONS, front="grpcio"))
         add_AgentServicer_to_server(self, self._server)
         try:
             if self._tls is None:

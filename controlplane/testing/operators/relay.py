@@ -23,10 +23,12 @@ from controlplane.base.event_loop.cancellation import shielded
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError
+from controlplane.network.own_user import is_from_own_user
 from controlplane.rest.request_parsing import path_attributes
 from controlplane.testing.operators.records import ObjectName, OperatorCall
 from controlplane.testing.replicas import InProcessReplicas
 from controlplane.transport.ports.http_forwarding import RawResponse, end_to_end, splice, take_connection, wants_upgrade
+from controlplane.transport.ports.listener import bind
 
 __all__ = ["OperatorRelay", "RelayedRequest", "WatchEnd", "failure"]
 
@@ -110,7 +112,7 @@ class OperatorRelay:
 
     async def start(self) -> None:
         await self._runner.setup()
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        (self._listener,) = bind("127.0.0.1", 0, admits=is_from_own_user)
         await web.SockSite(self._runner, self._listener).start()
         self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
 

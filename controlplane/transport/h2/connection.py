@@ -68,7 +68,7 @@ from controlplane.transport.h2.stream import (
     Stream,
     StreamConnection,
 )
-from controlplane.transport.ports.listener import Refusals
+from controlplane.transport.ports.listener import Admits, Refusals
 from controlplane.transport.ports.paced_transport import HTTP_REQUEST_S, PACED, PacedTransport
 from controlplane.transport.tls import auth_context_of
 
@@ -142,6 +142,8 @@ class H2Options(Protocol):
     def keepalive_time_ms(self) -> int: ...
     @property
     def keepalive_timeout_ms(self) -> int: ...
+    @property
+    def admits(self) -> Admits | None: ...
 
 
 class RequestCache(Protocol):

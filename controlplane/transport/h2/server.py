@@ -204,7 +204,7 @@ class H2Server(grpc.aio.Server):
         """Open the ports that :meth:`send_away` has closed. Raises OSError if another process has taken one."""
         if self.is_sending_away and self._port is not None:
             for host, port, context in self._addresses:
-                self._port.start(bind(host, port), context)
+                self._port.start(bind(host, port, admits=self.options.admits), context)
             self.is_sending_away = False
 
     async def stop(self, grace: float | None) -> None:
@@ -301,7 +301,7 @@ class H2Server(grpc.aio.Server):
 
     def _bind(self, address: str, context: ssl.SSLContext | None) -> int:
         try:
-            sockets = bind(*split_address(address), listens=False)
+            sockets = bind(*split_address(address), listens=False, admits=self.options.admits)
         except OSError as error:
             raise RuntimeError(f"cannot bind {address!r}: {error}") from error
         self._bound.append((sockets, context))

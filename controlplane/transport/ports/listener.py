@@ -13,7 +13,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from prometheus_client import Counter
 
@@ -70,9 +70,29 @@ _KEEPALIVE: Final = tuple(
 )
 
 
-def bind(host: str, port: int, *, listens: bool = True) -> list[socket.socket]:
+#: Decides whether a port may serve a connection that it has accepted.
+type Admits = Callable[[socket.socket], bool]
+
+
+class _GuardedSocket(socket.socket):
+    """A listening socket that closes each connection that ``admits`` refuses, before anybody reads from it."""
+
+    def __init__(self, family: socket.AddressFamily, admits: Admits) -> None:
+        super().__init__(family, socket.SOCK_STREAM)
+        self._admits = admits
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        connection, address = super().accept()
+        if not self._admits(connection):
+            connection.close()
+            raise ConnectionAbortedError
+        return connection, address
+
+
+def bind(host: str, port: int, *, listens: bool = True, admits: Admits | None = None) -> list[socket.socket]:
     """Return sockets that listen on every address of ``host``. An empty host means all addresses of this machine. Port
-    0 selects a free port. Without ``listens``, the port refuses connections until :func:`start_listening`.
+    0 selects a free port. Without ``listens``, the port refuses connections until :func:`start_listening`. With
+    ``admits``, it serves only the connections for which that function returns True.
 
     Raises:
         OSError: an address does not belong to this machine, or is in use.
@@ -81,7 +101,7 @@ def bind(host: str, port: int, *, listens: bool = True) -> list[socket.socket]:
     found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     try:
         for family, _, _, _, address in dict.fromkeys(found):
-            listening = socket.socket(family, socket.SOCK_STREAM)
+            listening = socket.socket(family, socket.SOCK_STREAM) if admits is None else _GuardedSocket(family, admits)
             bound.append(listening)
             listening.setblocking(False)
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -131,6 +151,7 @@ class Listener:
         handshakes_max: maximum number of concurrent handshakes. Further connections are closed.
         handshake_timeout_s: time limit of a handshake, in seconds.
         shutdown_timeout_s: how long a closing TLS connection may take to send its remaining data.
+        admits: see :func:`bind`.
     """
 
     def __init__(
@@ -142,7 +163,9 @@ class Listener:
         handshakes_max: int = 256,
         handshake_timeout_s: float = 5.0,
         shutdown_timeout_s: float = 1.0,
+        admits: Admits | None = None,
     ) -> None:
+        self._admits = admits
         self._name = name
         self._refusals = Refusals(name)
         self._factory = factory
@@ -160,7 +183,7 @@ class Listener:
 
     def listen(self, host: str, port: int) -> None:
         """Bind the port and accept connections. Raises OSError, like :func:`bind`."""
-        self.start(bind(host, port))
+        self.start(bind(host, port, admits=self._admits))
 
     def start(self, sockets: Sequence[socket.socket]) -> None:
         """Accept connections from sockets that :func:`bind` created. :meth:`stop` closes the sockets."""
