@@ -16,6 +16,7 @@ from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import SystemRand
 from controlplane.qd.cli_common.common import CliSettings, coroutine, err, settings_of
+from controlplane.qd.cli_common.secret_output import echo_secret
 from controlplane.qd.console.live import LiveSections
 from controlplane.qd.console.live_view import console_client, live_view
 from controlplane.qd.console.machine import FolderCluster
@@ -41,7 +42,7 @@ async def console(context: click.Context, port: int) -> None:
     async with opened(settings) as (live, machine), console_client(settings) as client:
         server = ConsoleServer(live, machine, clock=SystemClock(), rand=SystemRand(), client=client)
         await server.start(port)
-        click.echo(server.address)
+        echo_secret(server.address)
         err.print("open this address in a browser on this machine; Ctrl-C stops the console")
         try:
             await run_until_first(live.run(), _until(stopped))

@@ -25,6 +25,7 @@ from controlplane.qd.cli_common.options import (
     output_option,
     print_json,
 )
+from controlplane.qd.cli_common.secret_output import echo_secret
 
 __all__ = ["envtest"]
 
@@ -119,7 +120,7 @@ async def start(is_cluster: bool, port: int, words: Sequence[str], outlive_paren
 
 def _print_and_close(file: Path) -> None:
     """Print a file and close standard output, so that the reader of a pipe sees its end."""
-    click.echo(file.read_text(), nl=False)
+    echo_secret(file.read_text(), nl=False)
     with open(os.devnull, "wb") as nothing:
         os.dup2(nothing.fileno(), sys.stdout.fileno())
 

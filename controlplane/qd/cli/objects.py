@@ -13,6 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.kube.kinds import KindInfo
 from controlplane.qd.cli_common.kinds import label_of
+from controlplane.qd.cli_common.secret_output import echo_secret
 from controlplane.qd.cli_common.tables import Table
 
 if TYPE_CHECKING:
@@ -109,7 +110,9 @@ class ObjectPrinter:
             items = [one.obj for one in found]
             listed = {"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": ""}, "items": items}
             text = "\n".join(map(self._document, [listed] if as_list else items))
-        click.echo(text, nl=bool(text))
+        has_values = not self.tabular and self._output != "name"
+        echo = echo_secret if has_values and any(one.info.kind == "Secret" for one in found) else click.echo
+        echo(text, nl=bool(text))
 
     def _document(self, document: dict[str, Any]) -> str:
         if self._output in ("json", "json-lines"):

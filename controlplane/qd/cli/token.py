@@ -18,6 +18,7 @@ from controlplane.client import EtcdClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.qd.cli_common.common import CliSettings, coroutine, err, fail, settings_of
 from controlplane.qd.cli_common.options import Seconds, destructive_options, may_proceed, output_option
+from controlplane.qd.cli_common.secret_output import echo_secret
 from controlplane.qd.cli_common.tables import table
 from controlplane.qd.machine.api_address import host_of, load_address, uncertified
 from controlplane.qd.machine.kubeadm import KubeletTokens, kubeadm_command
@@ -76,18 +77,18 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
     if role != _KUBELET:
         # Without a service, the new machine would end with its user's session.
         flag = " --install" if is_installed(settings.folder or default_folder()) else ""
-        click.echo(f"{await _qd_join(settings, authorities, role, ttl_s)}{flag}")
+        echo_secret(f"{await _qd_join(settings, authorities, role, ttl_s)}{flag}")
         return
     endpoint = await _endpoint_for_kubelets(settings)
     async with _kubelet_tokens(settings) as tokens:
         kubeadm = kubeadm_command(endpoint, await tokens.create(endpoint, authorities, ttl_s), authorities)
     if pod_network:
-        click.echo(f"{await _qd_join(settings, authorities, NODE, ttl_s)} --kubelet --install")
+        echo_secret(f"{await _qd_join(settings, authorities, NODE, ttl_s)} --kubelet --install")
     else:
         err.print(
             "the machine also needs a network plugin, kube-proxy and CoreDNS. For ours instead, add --pod-network"
         )
-    click.echo(kubeadm)
+    echo_secret(kubeadm)
     if sys.stderr.isatty():
         err.print("other users can see kubeadm's command line: to hide the token, use kubeadm join --config")
 

@@ -4,5 +4,5 @@
   ``example_files`` and ``included_files`` read particular arguments.
 - Finding the cluster: ``kubeconfig`` and ``folder_endpoints``. ``cluster_status`` asks it for its status, and ``reach``
   explains why no replica answers.
-- Output: ``tables`` and ``rollout_state``.
+- Output: ``tables`` and ``rollout_state``. Every secret goes through ``secret_output``.
 """

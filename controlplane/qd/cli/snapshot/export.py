@@ -11,6 +11,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.qd.cli.global_options import given_namespace
 from controlplane.qd.cli.recovery_options import encryption_option, source_options
 from controlplane.qd.cli_common.common import coroutine, err, fail
+from controlplane.qd.cli_common.secret_output import echo_secret
 from controlplane.qd.procedures.snapshots.export import manifest_stream, write_manifests
 from controlplane.qd.procedures.snapshots.source import Source, snapshot_file
 from controlplane.recovery.objects.selection import in_namespace
@@ -52,7 +53,7 @@ async def export(
             raise ConfigError(f"the snapshot has no namespace {namespace!r}")
         chosen = [which for which in chosen if which in inside]
     if str(folder) == "-":
-        click.echo(manifest_stream(found, chosen), nl=False)
+        echo_secret(manifest_stream(found, chosen), nl=False)
     else:
         write_manifests(found, chosen, folder)
     unreadable = [key for key in found.unreadable_in(namespace) if events or not key.startswith("/registry/events/")]
