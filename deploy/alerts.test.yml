@@ -390,6 +390,15 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: QuarterdeckSnapshotOld, with a time in the future
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_backup_last_success_timestamp_seconds{cluster="c",instance="r1"}', values: '86400x200'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckSnapshotOld"})
+        eval_time: 5m
+        exp_samples: [{labels: "{}", value: 1}]
+
   - name: QuarterdeckNoSnapshot
     interval: 15s
     input_series:

@@ -159,11 +159,12 @@ groups:
           summary: Some states of {{ $labels.cluster }} are in no archive and cannot be restored.
           action: What came after is archived again. The leader's log has the place (event=archive-gap). See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckSnapshotOld
-        expr: time() - max by (cluster) (quarterdeck_backup_last_success_timestamp_seconds > 0) > 1800
+        # A time in the future says nothing about the age, so it must not hide the others.
+        expr: min by (cluster) (abs(time() - (quarterdeck_backup_last_success_timestamp_seconds > 0))) > 1800
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The newest snapshot of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old.
+          summary: The newest snapshot of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old, or a clock is wrong.
           action: The control-plane replicas' logs say why none was saved (event=backup-failed). See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckNoSnapshot
         expr: max by (cluster) (quarterdeck_backup_last_success_timestamp_seconds) == 0

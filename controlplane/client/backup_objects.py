@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import SystemRand
+from controlplane.base.timing.witnessed_time import WitnessedTime
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient, ConflictError, NotFoundError
 from controlplane.client.storage_objects import read
@@ -65,6 +66,7 @@ _COLUMNS: Final = {
     VOLUME_BACKUPS: (
         ("Claim", "string", "claim"), ("Time", "string", "time"), ("Size", "string", "size"),
         ("Method", "string", "method"), ("Pause-ms", "integer", "pauseMs"), ("Node", "string", "node"),
+        ("Damaged", "boolean", "damaged"),
     ),
     OBJECT_BACKUPS: (("Revision", "integer", "revision"), ("Time", "string", "time")),
 }  # fmt: skip
@@ -128,7 +130,7 @@ async def list_records(client: ObjectClient, place_id: str) -> list[VolumeBackup
     except NotFoundError:  # a user has deleted the definition
         return []
     found = (backup for backup in map(backup_in, objects) if backup is not None and backup.place_id == place_id)
-    return sorted(found, key=lambda one: one.time_ms)
+    return sorted(found, key=lambda one: one.rank)
 
 
 def backup_in(obj: Unstructured) -> VolumeBackup | None:
@@ -257,7 +259,7 @@ async def read_status(client: ObjectClient) -> BackupStatus | None:
         return None
 
 
-async def write_status(client: ObjectClient, key: str, value: JsonRecord) -> None:
+async def write_status(client: ObjectClient, key: str, value: JsonRecord | WitnessedTime) -> None:
     """Replace one key of the ConfigMap."""
     await client.patch(ConfigMap, NAME, {"data": {key: value.encode()}}, namespace=NAMESPACE)
 

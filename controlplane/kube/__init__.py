@@ -10,7 +10,7 @@ Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and fo
 - Other kinds: ``volumes``, ``ingresses``, ``ingress_annotations``, ``network_policies``, ``load_balancers``,
   ``movable_addresses``, ``api_service``, ``quota_usage``.
 - Claims, volumes and storage classes together: ``storage_tables``.
-- Backups: ``backups``, ``backup_health``, ``volume_groups``, ``volume_history``, ``volume_lineage``.
+- Backups: ``backups``, ``backup_health``, ``retention``, ``volume_groups``, ``volume_history``, ``volume_lineage``.
 - The state of the pod network: ``network_condition``.
 - Calls of the API and their errors: ``calls``, ``errors``, ``field_errors``, ``admission_plugins``.
 - JSON, YAML, protobuf and schemas: ``encoding``.

@@ -2,7 +2,7 @@
 
 - The Secret ``kube-system/quarterdeck-backup`` has the :class:`BackupSettings`.
 - The ConfigMap with the same name has the :class:`BackupStatus`. Each of its keys has one writer: ``qd backup``, the
-  backup controller, or the leading replica.
+  backup controller, or the leading replica. Only ``storage`` is written by all replicas.
 - A VolumeBackup stands for one volume in a snapshot of restic, and an ObjectBackup for a snapshot of the store.
 - Annotations of a PersistentVolume have its :class:`RestoreOrder`, and its history (``kube.volume_history``).
 
@@ -23,6 +23,7 @@ from typing import Any, Final, Self
 
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.timing import default_timeouts
+from controlplane.base.timing.witnessed_time import is_future, known_ms
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim
@@ -123,6 +124,10 @@ class BackupPlan(JsonRecord):
     spared_ms: int = 0
 
     @property
+    def is_bucket(self) -> bool:
+        return "://" in self.place
+
+    @property
     def schedule(self) -> str:
         return f"every {span_text(1000 * self.every_s)}, a trial every {span_text(1000 * self.trial_every_s)}"
 
@@ -183,6 +188,9 @@ class VolumeBackup(JsonRecord):
         replaced_ms: when the files were saved because a restore had replaced them.
         orphaned_ms: when the controller noticed that the volume was deleted. Only the newest backup has it.
         source_volume: the other volume from whose backup a user has restored these files, or an empty string.
+        order_ms: like ``time_ms``, but it rises with each backup even if the clock goes back. See :attr:`rank`.
+        misdated: ``time_ms`` once lay in the future, so the recovery point stays unknown.
+        damaged: the last trial has found that the location lacks a part of its data.
     """
 
     volume: str = ""
@@ -207,6 +215,18 @@ class VolumeBackup(JsonRecord):
     replaced_ms: int = 0
     orphaned_ms: int = 0
     source_volume: str = ""
+    order_ms: int = 0
+    misdated: bool = False
+    damaged: bool = False
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Sorts backups, the oldest first. Never compare their times for that. Release 0.10.0 stored no order."""
+        return self.order_ms or self.time_ms, self.replaced_ms
+
+    def point_ms(self, now_ms: int) -> int:
+        """Return the recovery point, or 0 if it is unknown."""
+        return 0 if self.misdated else known_ms(self.time_ms, now_ms)
 
     @property
     def name(self) -> str:
@@ -282,6 +302,8 @@ class BackupReport(JsonRecord):
             user accepts or undoes its cause.
         settled_ms: the last change of any volume's history, if the objects can be rewound safely. Otherwise 0.
         warnings: other problems that no backup solves, each with its remedy.
+        has_unknown_point: the recovery point of a volume is unknown, and the times of this report leave it out.
+        silences: for how many seconds managers have seen each node with a pending fail-over silent.
     """
 
     checked_ms: int = 0
@@ -297,6 +319,8 @@ class BackupReport(JsonRecord):
     settled_ms: int = 0
     warnings: dict[str, str] = field(default_factory=dict)
     overdue: dict[str, str] = field(default_factory=dict)
+    has_unknown_point: bool = False
+    silences: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +352,32 @@ class RestoreTrial(JsonRecord):
         return "skipped" if self.skipped else "passed" if self.passed else "FAILED"
 
 
+class PlaceStorage:
+    """The storage that holds the place. An empty string means that it is unknown."""
+
+    #: A bucket, or a file system on a server.
+    REMOTE: Final = "remote"
+    #: A further disk of a machine, or an unknown file system. It may or may not outlive the machine.
+    ATTACHED: Final = "attached"
+    #: The memory of a machine with a replica, or the disk with its system or its data.
+    OWN: Final = "own"
+
+
+@dataclass(frozen=True, slots=True)
+class StorageReport(JsonRecord):
+    """The least safe :class:`PlaceStorage` that a replica has found for a directory.
+
+    Attributes:
+        since_ms: that of the plan with this directory.
+        is_local_cluster: the cluster is a folder, whose backups only need to outlive that folder.
+    """
+
+    storage: str = ""
+    replica: str = ""
+    since_ms: int = 0
+    is_local_cluster: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class BackupRequests(JsonRecord):
     """Counters that ``qd backup`` raises to ask for work. The restore of a snapshot can also lower them."""
@@ -347,6 +397,7 @@ class BackupStatus:
     volumes: BackupReport
     objects_trial: RestoreTrial
     volumes_trial: RestoreTrial
+    storage: StorageReport = StorageReport()
 
     @classmethod
     def of(cls, data: Mapping[str, str]) -> Self:
@@ -358,7 +409,15 @@ class BackupStatus:
             BackupReport.decode(data.get("volumes", "")) or BackupReport(),
             RestoreTrial.decode(data.get("objects-trial", "")) or RestoreTrial(),
             RestoreTrial.decode(data.get("volumes-trial", "")) or RestoreTrial(),
+            StorageReport.decode(data.get("storage", "")) or StorageReport(),
         )
+
+    @property
+    def place_storage(self) -> str:
+        """The :class:`PlaceStorage` of the present place."""
+        if self.plan.is_bucket:
+            return PlaceStorage.REMOTE
+        return self.storage.storage if self.storage.since_ms == self.plan.since_ms else ""
 
     @property
     def trials(self) -> dict[str, RestoreTrial]:
@@ -378,10 +437,10 @@ def complete_backups(backups: Iterable[VolumeBackup]) -> list[VolumeBackup]:
 
 def is_trial_due(plan: BackupPlan, last: RestoreTrial, requests: BackupRequests, now_ms: int) -> bool:
     """Whether a trial must start. The first one starts after ten minutes, and a failed one is repeated every hour."""
-    if requests.trial != last.request:
+    if requests.trial != last.request or is_future(last.ended_ms, now_ms):
         return True
-    if last.ended_ms < plan.since_ms:
-        return now_ms >= plan.since_ms + 1000 * min(plan.trial_every_s, 600)
+    if last.ended_ms < (since_ms := known_ms(plan.since_ms, now_ms)):
+        return now_ms >= since_ms + 1000 * min(plan.trial_every_s, 600)
     return now_ms >= last.ended_ms + 1000 * (plan.trial_every_s if last.passed else min(plan.trial_every_s, 3_600))
 
 
@@ -448,19 +507,20 @@ def current_backup(volume: PersistentVolume, backups: Iterable[VolumeBackup]) ->
     """The backup that replaces the volume's directory if that is lost.
 
     This is not always the newest backup. After a restore to an earlier time, the newest backup has the files that the
-    user has discarded.
+    user has discarded. And a damaged backup counts only if an order names it.
     """
     order = order_of(volume)
     if order is not None and order.backup and not order.error:
         return next((one for one in backups if one.name == order.backup), None)
-    return last_backup(volume, order.old_handle if order and order.old_handle else handle_of(volume), backups)
+    handle = order.old_handle if order and order.old_handle else handle_of(volume)
+    return last_backup(volume, handle, (one for one in backups if not one.damaged))
 
 
 def last_backup(volume: PersistentVolume, handle: str, backups: Iterable[VolumeBackup]) -> VolumeBackup | None:
     """The newest backup of a directory of a volume, or else the backup from which the volume was last restored."""
     name, known = volume.metadata.name, list(backups)
     if own := [one for one in known if one.handle == handle and one.volume == name]:
-        return max(own, key=lambda one: one.time_ms)
+        return max(own, key=lambda one: one.rank)
     restored = order_of(volume, RESTORED)
     return next((one for one in known if one.name == restored.backup), None) if restored else None
 
@@ -485,6 +545,11 @@ def span_text(span_ms: int) -> str:
         if seconds >= 2 * unit_s or (seconds and seconds == unit_s != 86_400):
             return f"{seconds / unit_s:.0f} {unit}"
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+
+
+def age_text(time_ms: int, now_ms: int) -> str:
+    """Format the age of a stored time, such as ``3 h``. The time 0 and a time in the future have no known age."""
+    return span_text(now_ms - time_ms) if known_ms(time_ms, now_ms) else "an unknown time"
 
 
 def size_text(size_bytes: int) -> str:

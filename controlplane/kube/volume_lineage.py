@@ -49,8 +49,8 @@ def earlier_volumes(
     if has_restored_files(backup.volume if volume is None else volume.metadata.name, backup):
         return []
     created_s = 0 if volume is None else volume.metadata.creationTimestamp.seconds
-    if created_s and backup.time_ms // 1000 - created_s >= _ESTABLISHED_S:
+    if created_s and not backup.misdated and backup.time_ms // 1000 - created_s >= _ESTABLISHED_S:
         return []
-    earlier = (one for one in backups if one.claim == backup.claim and one.time_ms <= backup.time_ms)
-    last = {one.volume: one for one in sorted(earlier, key=lambda one: one.time_ms) if one.volume != backup.volume}
-    return sorted(last.values(), key=lambda one: -one.time_ms)
+    earlier = (one for one in backups if one.claim == backup.claim and one.rank <= backup.rank)
+    last = {one.volume: one for one in sorted(earlier, key=lambda one: one.rank) if one.volume != backup.volume}
+    return sorted(last.values(), key=lambda one: one.rank, reverse=True)

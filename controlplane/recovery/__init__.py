@@ -22,7 +22,8 @@ A restore keeps the cluster's ``installation``: ``carry_over`` decides about it 
 After the loss of a majority, ``lost_quorum`` rebuilds a cluster from a survivor, without a backup. ``quarantine`` keeps
 a replica from starting if its state is not trusted.
 
-``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``backup_check`` verifies backups.
+``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``place_storage`` finds out what it
+survives. ``backup_check`` verifies backups.
 ``lineage`` tells related clusters from unrelated ones, ``succession`` lets a restored cluster continue the backups, and
 ``bucket`` has the settings for S3.
 ``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes, and

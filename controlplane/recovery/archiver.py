@@ -37,6 +37,7 @@ from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.event_loop.cooperative import call_cooperatively
 from controlplane.base.limits import MIB
 from controlplane.base.timing.backoff import Backoff
+from controlplane.base.timing.witnessed_time import is_future
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.raft.types import LogTail, RaftLogReader
 from controlplane.recovery import metrics
@@ -139,7 +140,9 @@ class Archiver:
                 self._complete_ms = note.applied_at_ms
             elif position.index >= self._reader.durable_index:
                 self._complete_ms = now_ms
-        return math.inf if self._complete_ms is None else max(0.0, (now_ms - self._complete_ms) / 1000)
+        if self._complete_ms is None or is_future(self._complete_ms, now_ms):
+            return math.inf
+        return max(0.0, (now_ms - self._complete_ms) / 1000)
 
     async def run(self) -> None:
         """Archive until cancelled."""

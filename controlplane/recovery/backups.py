@@ -15,6 +15,7 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
 from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
+from controlplane.base.timing.witnessed_time import ClockWatch, WitnessedTime
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.types import RaftLogReader
@@ -158,6 +159,7 @@ class SnapshotSchedule:
         self.failure = ""
         self._clock = clock
         self._delay = AttemptDelay(clock)
+        self._watch: ClockWatch | None = None
         self._rand = rand
 
     async def run(self) -> None:
@@ -189,7 +191,11 @@ class SnapshotSchedule:
             StorageError, CorruptStateError: the snapshot could not be saved.
         """
         snapshots = await self._worker.run(self._repository.snapshots)
-        newest_ms = max((name.created_at_ms for name in snapshots), default=0)
+        newest_ms = snapshots[0].created_at_ms if snapshots else 0
+        if self._watch is None:
+            self._watch = ClockWatch(self._clock)
+            if snapshots:  # an earlier process has run until about the time of its next snapshot
+                self._watch.resume(WitnessedTime(newest_ms + round(1000 * self._every_s)))
         age_s = (self._clock.wall_ms() - newest_ms) / 1000
         if 0 <= age_s < self._every_s / 2:
             metrics.SNAPSHOT_LAST_SUCCESS.set(newest_ms / 1000)
@@ -203,7 +209,7 @@ class SnapshotSchedule:
             "event=backup-saved url=%s revision=%d bytes=%d seconds=%.2f",
             self._repository.url, name.revision, manifest.file_bytes, self._clock.monotonic() - began_s,
         )  # fmt: skip
-        now_ms = self._clock.wall_ms()
+        now_ms = self._watch.read().settled_ms  # a clock that has just jumped forwards lets nothing expire
         removal = await self._worker.run(lambda: prune(self._repository, self._keep, now_ms), patience_s=LONG_S)
         if removal.snapshots or removal.segments:
             log.info("event=backup-pruned snapshots=%d segments=%d", len(removal.snapshots), len(removal.segments))

@@ -13,11 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S
+from controlplane.base.timing.witnessed_time import is_future
 from controlplane.kube.backups import NAMESPACE, moment_text
-from controlplane.recovery.names import ClusterName
+from controlplane.recovery.names import ArchivedLog, ClusterName
 from controlplane.recovery.object_store import BackupStorage
 from controlplane.recovery.repository import BackupKeys, Repository, clusters
 from controlplane.recovery.snapshot_file import contents
@@ -33,11 +34,13 @@ _Replay = Callable[[Repository, Path], Path]
 
 @dataclass(frozen=True, slots=True)
 class BackupPeriod:
-    """The times of a cluster's oldest snapshot and of its newest backup."""
+    """The times of a cluster's oldest snapshot and of its newest backup. ``last_index`` is the end of its log,
+    which also advances after its clock has gone back."""
 
     cluster: ClusterName
     first_ms: int
     last_ms: int
+    last_index: int = 0
 
     def __str__(self) -> str:
         return f"{self.cluster.shown}  {moment_text(self.first_ms)} to {moment_text(self.last_ms)}"
@@ -49,8 +52,9 @@ def backup_periods(objects: BackupStorage) -> list[BackupPeriod]:
     for cluster in clusters(objects):
         repository = Repository(objects, cluster)
         if saved := [name.created_at_ms for name in repository.snapshots()]:
-            archived = [name.closed_at_ms for name in repository.segments()]
-            periods.append(BackupPeriod(cluster, min(saved), max(saved + archived)))
+            log = ArchivedLog(repository.segments())
+            archived = [name.closed_at_ms for name in log.segments]
+            periods.append(BackupPeriod(cluster, min(saved), max(saved + archived), log.last))
     return sorted(periods, key=lambda one: -one.last_ms)
 
 
@@ -91,6 +95,8 @@ def unambiguous_cluster(
         why = "are not known to be restored from each other"
     elif any(one.last_ms > chosen.first_ms for one in earlier):
         why = "ran at the same time"
+    elif earlier and is_future(chosen.last_ms, SystemClock().wall_ms()):
+        why = "cannot be ordered, because a time lies in the future"
     else:
         return chosen.cluster
     choices = "".join(f"\n  --cluster {one}" for one in periods)
@@ -100,15 +106,16 @@ def unambiguous_cluster(
 async def other_writer(objects: BackupStorage, own_id: int | None, clock: Clock) -> ClusterName | None:
     """Return another cluster that still writes backups. If one wrote a moment ago, wait for its next backup."""
 
-    async def look() -> dict[ClusterName, int]:
+    async def look() -> dict[ClusterName, BackupPeriod]:
         periods = await asyncio.to_thread(backup_periods, objects)
-        return {one.cluster: one.last_ms for one in periods if one.cluster.cluster_id != own_id}
+        return {one.cluster: one for one in periods if one.cluster.cluster_id != own_id}
 
     before = await look()
-    silent_s = max(0, clock.wall_ms() - max(before.values(), default=0)) // 1000
+    silent_s = max(0, clock.wall_ms() - max((one.last_ms for one in before.values()), default=0)) // 1000
     for _ in range(_SILENCE_S - silent_s):
         await clock.sleep(1)
-        for cluster, last_ms in (await look()).items():
-            if last_ms > before.get(cluster, 0):
+        for cluster, period in (await look()).items():
+            earlier = before.get(cluster)
+            if earlier is None or period.last_ms > earlier.last_ms or period.last_index > earlier.last_index:
                 return cluster
     return None

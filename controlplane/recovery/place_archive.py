@@ -25,6 +25,7 @@ from controlplane.base.processes.tether import tethered
 from controlplane.base.rand import Rand
 from controlplane.base.security.pki import write_private
 from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S
+from controlplane.base.timing.witnessed_time import known_ms
 from controlplane.client.backup_objects import OBJECT_BACKUPS, list_objects, new_object, write_status
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError
 from controlplane.client.restic.location import AUTHORITIES
@@ -34,6 +35,7 @@ from controlplane.kube.backups import (
     BackupSettings,
     BackupStatus,
     RestoreTrial,
+    StorageReport,
     is_trial_due,
     moment_text,
 )
@@ -43,6 +45,7 @@ from controlplane.recovery.backups import FoundingKey, SnapshotSchedule
 from controlplane.recovery.config import INTERVAL_MS, SNAPSHOT_EVERY, KeepRules, parse_age_s
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.place import BackupPlace, keys_of
+from controlplane.recovery.place_storage import StorageWatch
 from controlplane.recovery.recording import Recording
 from controlplane.recovery.repository import Repository
 from controlplane.recovery.saver import Saver, Worker
@@ -74,6 +77,7 @@ class ArchivedReplica:
     kv: KVStore
     scratch: Path
     encryption_config: Path | None = None
+    is_in_local_cluster: bool = False
 
 
 class PlaceArchive:
@@ -139,8 +143,13 @@ class PlaceArchive:
             schedule = SnapshotSchedule(
                 *tools("schedule"), every_s=parse_age_s(SNAPSHOT_EVERY), keep=keep, clock=clock, rand=self._rand
             )
+            own = StorageReport("", replica.name, settings.since_ms, replica.is_in_local_cluster)
+            storage = StorageWatch(settings, own, replica.scratch, self._client, self._status)
             await run_until_first(
-                founding.keep(cluster), archiver.run(), self._lead(archiver, schedule, *tools("request"))
+                storage.run(clock),
+                founding.keep(cluster),
+                archiver.run(),
+                self._lead(archiver, schedule, *tools("request")),
             )
 
     async def _lead(
@@ -220,14 +229,13 @@ class PlaceArchive:
             if archiver.revision != revision:
                 revision = archiver.revision
                 advanced_ms = now_ms
-            is_silent = now_ms - max(advanced_ms, written.checked_ms) >= 1000 * _SILENT_S
-            is_due = is_silent or now_ms - written.checked_ms >= 1000 * OBJECTS_REPORT_S
+            is_silent = now_ms - max(known_ms(advanced_ms, now_ms), written.checked_ms) >= 1000 * _SILENT_S
+            is_due = is_silent or now_ms - known_ms(written.checked_ms, now_ms) >= 1000 * OBJECTS_REPORT_S
             lag_s = archiver.lag_s()
             if not (is_news or is_due) or not (math.isfinite(lag_s) or failure):
                 continue
-            report = BackupReport(
-                now_ms, written.point_ms, revision=written.revision, request=self._request, failures=failures
-            )
+            point_ms = known_ms(written.point_ms, now_ms)
+            report = BackupReport(now_ms, point_ms, revision=written.revision, request=self._request, failures=failures)
             if math.isfinite(lag_s):
                 report = replace(report, point_ms=now_ms - round(1000 * lag_s), revision=archiver.revision)
             try:

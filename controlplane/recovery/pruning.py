@@ -7,21 +7,20 @@ its entries. So every revision since that snapshot can still be restored.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Final
 
+from controlplane.kube.retention import kept_by_period
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.names import SegmentName, SnapshotName
 from controlplane.recovery.repository import Repository
 
 log = logging.getLogger("quarterdeck.backup")
 
-_HOUR_MS: Final = 3_600_000
-_DAY_MS: Final = 24 * _HOUR_MS
 #: A snapshot without a manifest was left by a writer that was killed, if it is older than this.
-_UNPUBLISHED_MS: Final = _HOUR_MS
+_UNPUBLISHED_MS: Final = 3_600_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +44,8 @@ def decide(
     keep.validate()
     newest_first = sorted(snapshots, reverse=True)
     kept = set(newest_first[: max(1, keep.last)])
-    kept |= _newest_of_each(newest_first, keep.hourly, _HOUR_MS) | _newest_of_each(newest_first, keep.daily, _DAY_MS)
+    times_ms = [name.created_at_ms for name in newest_first]
+    kept |= {newest_first[at] for at in kept_by_period(times_ms, keep.hourly, keep.daily, now_ms)}
     kept |= {name for name in newest_first if name.created_at_ms < keep.spared_ms}
     if keep.older_than_s is not None:
         kept |= {name for name in newest_first if now_ms - name.created_at_ms <= 1000 * keep.older_than_s}
@@ -56,15 +56,6 @@ def decide(
         unpublished=tuple(name for name in unpublished if now_ms - name.created_at_ms > _UNPUBLISHED_MS),
         kept=tuple(name for name in newest_first if name in kept),
     )
-
-
-def _newest_of_each(newest_first: Sequence[SnapshotName], count: int, span_ms: int) -> set[SnapshotName]:
-    newest: dict[int, SnapshotName] = {}
-    for name in newest_first:
-        if len(newest) == count and name.created_at_ms // span_ms not in newest:
-            break
-        newest.setdefault(name.created_at_ms // span_ms, name)
-    return set(newest.values()) if count else set()
 
 
 def prune(

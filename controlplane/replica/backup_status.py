@@ -21,10 +21,11 @@ from controlplane.base.clock import Clock, until_tick_s
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.rand import Rand
+from controlplane.base.timing.witnessed_time import known_ms
 from controlplane.client.backup_objects import read_settings, write_settings, write_status
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError
 from controlplane.diagnosis.backups import finding_of
-from controlplane.diagnosis.data_at_risk import MACHINES
+from controlplane.diagnosis.data_at_risk import risk_of
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.kube.backup_health import problems_of
 from controlplane.kube.backups import (
@@ -87,19 +88,8 @@ class BackupFollower:
         return map(finding_of, problems_of(self._status, self._clock.wall_ms()))
 
     def data_at_risk(self) -> DataAtRisk | None:
-        """Return what the backup location lacks, or None if backups are off. Unless this replica's archive knows its
-        lag, the last report applies. So a failing location stays visible after an election or a restart."""
-        status = self._status
-        if not status.plan.enabled:
-            return None
-        now_ms = self._clock.wall_ms()
-        risk = DataAtRisk(survives=MACHINES, objects_seconds=self._lag_s())
-        # An older report may describe another location.
-        if math.isinf(risk.objects_seconds) and status.objects.point_ms > status.plan.since_ms:
-            risk.objects_seconds = max(0, now_ms - status.objects.point_ms) / 1000
-        if status.volumes.waiting_since_ms:
-            risk.volumes_seconds = max(0, now_ms - status.volumes.waiting_since_ms) / 1000
-        return risk
+        """Return what the backup location lacks, or None if backups are off."""
+        return risk_of(self._status, self._lag_s(), self._clock.wall_ms()) if self._status.plan.enabled else None
 
     async def run(self) -> None:
         """Follow the settings until cancelled."""
@@ -134,7 +124,7 @@ class BackupFollower:
             return
         if status != self._status:
             self._status = status
-            _measure(status)
+            _measure(status, self._clock.wall_ms())
 
     async def _work(self) -> None:
         """Run the archive. If that is not possible, return after a while."""
@@ -176,6 +166,7 @@ class BackupFollower:
             backend.kv,
             scratch,
             config.encryption_provider_config,
+            is_in_local_cluster=config.local_folder is not None,
         )
         archive = module.PlaceArchive(
             settings, replica, self._client, lambda: self._status, clock=self._clock, rand=self._rand
@@ -205,16 +196,16 @@ async def _cancel(task: asyncio.Task[None] | None) -> None:
         await asyncio.wait({task})
 
 
-def _measure(status: BackupStatus) -> None:
+def _measure(status: BackupStatus, now_ms: int) -> None:
     for gauge in (_POINT, _TRIAL_END, _TRIAL_TOOK, _TRIAL_PASSED, _PAUSE):
         gauge.clear()
     for part, report in (("objects", status.objects), ("volumes", status.volumes)):
-        if report.point_ms:
+        if known_ms(report.point_ms, now_ms) and not report.has_unknown_point:
             _POINT.labels(part).set(report.point_ms / 1000)
     if status.volumes.point_ms:
         _PAUSE.labels("volumes").set(status.volumes.pause_ms / 1000)
     for part, trial in status.trials.items():
-        if trial.ended_ms and not trial.skipped:
+        if known_ms(trial.ended_ms, now_ms) and not trial.skipped:
             _TRIAL_END.labels(part).set(trial.ended_ms / 1000)
             _TRIAL_TOOK.labels(part).set(trial.took_ms / 1000)
             _TRIAL_PASSED.labels(part).set(trial.passed)

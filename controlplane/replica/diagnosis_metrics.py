@@ -85,8 +85,8 @@ def backup_metrics(status: StatusResponse) -> Iterator[Metric]:
     )
     if leads:
         at_risk.add_metric(["objects", risk.survives], risk.objects_seconds)
-    if leads and risk.HasField("volumes_seconds"):
-        at_risk.add_metric(["volumes", risk.survives], risk.volumes_seconds)
+    if leads and (risk.volumes_unknown or risk.HasField("volumes_seconds")):
+        at_risk.add_metric(["volumes", risk.survives], math.inf if risk.volumes_unknown else risk.volumes_seconds)
     yield at_risk
     yield GaugeMetricFamily(
         "quarterdeck_archive_lag_seconds",

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from typing import Final
 
+from controlplane.base.timing.witnessed_time import Gaps, WitnessedTime
 from controlplane.kube.backups import UNDO_MS, BackupPlan, VolumeBackup
+from controlplane.kube.retention import kept_by_period
 from controlplane.kube.volume_groups import groups
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["expired", "groups", "workloads_of"]
 
-_HOUR_MS: Final = 3_600_000
-_DAY_MS: Final = 24 * _HOUR_MS
 #: The backups of a volume that was deleted are kept this long after its deletion.
-_DELETED_KEPT_MS: Final = 30 * _DAY_MS
+_DELETED_KEPT_MS: Final = 30 * 86_400_000
 _INSTANCE: Final = "app.kubernetes.io/instance"
 
 
 def expired(
-    backups: Iterable[VolumeBackup], plan: BackupPlan, existing: Collection[str], needed: Collection[str], now_ms: int
+    backups: Iterable[VolumeBackup],
+    plan: BackupPlan,
+    existing: Collection[str],
+    needed: Collection[str],
+    now_ms: int,
+    gaps: Gaps = (),
 ) -> list[VolumeBackup]:
     """Return the backups to delete. Each volume counts for itself. So if a claim was created again, the backups of the
     new, empty volume do not displace those of the old one.
@@ -31,30 +36,27 @@ def expired(
     Args:
         existing: the names of the volumes that exist.
         needed: the names of backups that must stay.
+        gaps: the periods that the clock may have jumped over. They make no backup older.
     """
+    time = WitnessedTime(now_ms, gaps)
     by_volume = defaultdict(list)
-    for backup in sorted(backups, key=lambda one: -one.time_ms):
+    for backup in sorted(backups, key=lambda one: one.rank, reverse=True):
         by_volume[backup.volume].append(backup)
     kept = set(needed)
     for volume, newest_first in by_volume.items():
         kept |= {one.name for one in newest_first if one.time_ms < plan.spared_ms}
-        kept |= {one.name for one in newest_first if one.replaced_ms and now_ms - one.replaced_ms < UNDO_MS}
-        if volume in existing or now_ms - max(newest_first[0].time_ms, newest_first[0].orphaned_ms) < _DELETED_KEPT_MS:
+        kept |= {one.name for one in newest_first if one.replaced_ms and time.age_ms(one.replaced_ms) < UNDO_MS}
+        deleted_ms = max(newest_first[0].time_ms, newest_first[0].orphaned_ms)
+        if volume in existing or time.age_ms(deleted_ms) < _DELETED_KEPT_MS:
             regular = [one for one in newest_first if not one.replaced_ms]
             tried = [one for one in newest_first if one.tried_ms]
             kept |= {one.name for one in (newest_first[0], *tried[:1], *regular[: max(1, plan.keep_last)])}
-            kept |= _newest_of_each(regular, plan.keep_hourly, _HOUR_MS)
-            kept |= _newest_of_each(regular, plan.keep_daily, _DAY_MS)
+            times_ms = [one.time_ms for one in regular]
+            positions = kept_by_period(times_ms, plan.keep_hourly, plan.keep_daily, time.settled_ms)
+            kept |= {regular[at].name for at in positions}
     known = [one for newest_first in by_volume.values() for one in newest_first]
     snapshots = {one.snapshot for one in known if one.name in kept}
     return [one for one in known if one.snapshot not in snapshots]
-
-
-def _newest_of_each(newest_first: Sequence[VolumeBackup], count: int, span_ms: int) -> set[str]:
-    newest: dict[int, str] = {}
-    for backup in newest_first:
-        newest.setdefault(backup.time_ms // span_ms, backup.name)
-    return set(list(newest.values())[:count])
 
 
 def workloads_of(pod: Pod) -> set[str]:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.timing.witnessed_time import ClockWatch, is_future
 from controlplane.client.backup_objects import VOLUME_BACKUPS, backup_object, list_records
 from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError, NotFoundError
 from controlplane.controllers.backups.backups_decide import expired
@@ -74,6 +75,7 @@ class BackupCatalog:
         has_deleted: set when snapshots are deleted.
         others: the other clusters that have a catalog in the place.
         abandoned: the snapshots that failed backups have left.
+        watch: gives the ages by which backups and replaced files expire.
 
     Args:
         wake: asks for a call of :meth:`sync`.
@@ -106,6 +108,7 @@ class BackupCatalog:
         self.has_deleted = False
         self.others: list[str] = []
         self.abandoned: set[str] = set()
+        self.watch = ClockWatch(env.clock)
 
     def close(self) -> None:
         self._files.close()
@@ -120,6 +123,10 @@ class BackupCatalog:
         own = self._by_volume.get(volume.metadata.name, ())
         return current_backup(volume, own) or current_backup(volume, self.backups.values())
 
+    def last(self, volume: PersistentVolume) -> VolumeBackup | None:
+        """Return the newest backup of the volume's own files, even if it is damaged."""
+        return last_backup(volume, home_of(volume)[1], self._by_volume.get(volume.metadata.name, ()))
+
     def is_published(self, volume: PersistentVolume) -> bool:
         """Whether the place has the volume's history, so that no rewind of the objects can lose it."""
         if self.histories is None:
@@ -128,7 +135,7 @@ class BackupCatalog:
 
     def save_job(self, job_id: str, volumes: Sequence[PersistentVolume], handles: Sequence[str]) -> VolumeJob:
         parents = [one for volume in volumes for one in self._by_volume.get(volume.metadata.name, ())]
-        parent = max((one for one in parents if one.handle in handles), key=lambda one: one.time_ms, default=None)
+        parent = max((one for one in parents if one.handle in handles), key=lambda one: one.rank, default=None)
         tags = [f"claim={claim_of(volume)}" for volume in volumes]
         return VolumeJob(
             id=job_id, save=SaveVolumes(handles=handles, tags=tags, parent=parent.snapshot if parent else "")
@@ -147,9 +154,24 @@ class BackupCatalog:
             self._by_volume.setdefault(backup.volume, []).append(backup)
 
     async def record(
-        self, volumes: Sequence[PersistentVolume], node: str, result: SaveResult, *, is_replaced: bool = False
+        self,
+        volumes: Sequence[PersistentVolume],
+        node: str,
+        result: SaveResult,
+        *,
+        is_replaced: bool = False,
+        follows: str | None = None,
     ) -> list[VolumeBackup]:
-        """Store the result of a job that has saved these volumes. ``is_replaced``: a restore replaces these files."""
+        """Store the result of a job that has saved these volumes.
+
+        Args:
+            is_replaced: a restore replaces these files.
+            follows: for files that were replaced earlier, the name of their last backup. They rank directly after it.
+        """
+        if follows is None:
+            order_ms = max([result.time_ms, *(one.rank[0] + 1 for one in self._records.values())])
+        else:
+            order_ms = self._records[follows].rank[0] if follows in self._records else result.time_ms
         made = [
             VolumeBackup(
                 volume=volume.metadata.name, claim=claim_of(volume), node=node, handle=saved.handle,
@@ -159,7 +181,7 @@ class BackupCatalog:
                 capacity=volume.spec.capacity["storage"].string, storage_class=class_of(volume),
                 reclaim_policy=volume.spec.persistentVolumeReclaimPolicy, parts=len(volumes),
                 replaced_ms=self._env.clock.wall_ms() if is_replaced else 0,
-                source_volume=source_volume(volume, saved.handle, self.backups),
+                source_volume=source_volume(volume, saved.handle, self.backups), order_ms=order_ms,
             )
             for volume, saved in zip(volumes, result.volumes, strict=True)
         ]  # fmt: skip
@@ -172,6 +194,14 @@ class BackupCatalog:
         now_ms = self._env.clock.wall_ms()
         await self._store([replace(self.backups[name], tried_ms=now_ms) for name in names if name in self.backups])
         self.changed()
+
+    async def mark_misdated(self, volumes: Iterable[PersistentVolume]) -> None:
+        """Record which current backups have a time in the future. They would look fresh when that time comes."""
+        now_ms = self._env.clock.wall_ms()
+        current = filter(None, map(self.current, volumes))
+        if found := [one for one in current if is_future(one.time_ms, now_ms) and not one.misdated]:
+            await self._store([replace(one, misdated=True) for one in found])
+            self.changed()
 
     async def _store(self, backups: Sequence[VolumeBackup], removed: Collection[str] = ()) -> None:
         client = self._env.client
@@ -242,7 +272,7 @@ class BackupCatalog:
         absent = {name: one for name, one in merged.items() if one.snapshot[:_DIGITS] not in snapshots}
         new = [one for name, one in merged.items() if name not in absent and self._records.get(name) is not one]
         await self._store(new, [name for name in absent if name in self._records])
-        return dict(sorted(absent.items(), key=lambda pair: pair[1].time_ms)[-_DELETIONS_MAX:])
+        return dict(sorted(absent.items(), key=lambda pair: pair[1].rank)[-_DELETIONS_MAX:])
 
     def _newest_histories(self) -> dict[str, VolumeHistory]:
         """Merge the histories. Those of a group change together, when its order has ended for all its volumes."""
@@ -256,28 +286,30 @@ class BackupCatalog:
 
     def _needed(self, spared: Collection[str]) -> set[str]:
         """The backups that volumes, orders and undos rely on."""
-        volumes, now_ms = self._inventory.volumes(), self._env.clock.wall_ms()
+        volumes = self._inventory.volumes()
+        time = self.watch.read()
         needed = {one.name for volume in spared for one in self._by_volume.get(volume, ())}
-        for name, volume in volumes.items():
-            last = last_backup(volume, home_of(volume)[1], self._by_volume.get(name, ()))
-            needed |= {one.name for one in (last, self.current(volume)) if one is not None}
+        for volume in volumes.values():
+            needed |= {one.name for one in (self.last(volume), self.current(volume)) if one is not None}
             for order in filter(None, (order_of(volume, RESTORE), order_of(volume, NEXT_RESTORE))):
                 needed |= {order.backup, *order.group.values()}
         for name, history in (
             *(self.histories or {}).items(),
             *((key, history_of(one)) for key, one in volumes.items()),
         ):
-            if history.replaced and (name in volumes or now_ms - history.changed_ms < UNDO_MS):
+            if history.replaced and (name in volumes or time.age_ms(history.changed_ms) < UNDO_MS):
                 needed |= {history.backup, *(one.backup for one in history.replaced)}
         return needed
 
     async def _delete_expired(self, snapshots: dict[str, str], spared: Collection[str]) -> None:
         kept = {one.snapshot for other in self.others for one in (await self._files.read(other)).backups.values()}
-        volumes, now_ms = self._inventory.volumes(), self._env.clock.wall_ms()
-        orphans = (max(own, key=lambda one: one.time_ms) for key, own in self._by_volume.items() if key not in volumes)
-        await self._store([replace(one, orphaned_ms=now_ms) for one in orphans if not one.orphaned_ms])
-        old = expired(self.backups.values(), self._settings, volumes, self._needed(spared), now_ms)
-        old += [one for key, one in self._records.items() if key not in self.backups and now_ms - one.time_ms > UNDO_MS]
+        volumes = self._inventory.volumes()
+        time = self.watch.read()
+        orphans = (max(own, key=lambda one: one.rank) for key, own in self._by_volume.items() if key not in volumes)
+        await self._store([replace(one, orphaned_ms=time.now_ms) for one in orphans if not one.orphaned_ms])
+        old = expired(self.backups.values(), self._settings, volumes, self._needed(spared), time.now_ms, time.gaps)
+        incomplete = (one for name, one in self._records.items() if name not in self.backups)
+        old += [one for one in incomplete if time.age_ms(one.time_ms) > UNDO_MS]
         gone = set(sorted({one.snapshot for one in old})[:_DELETIONS_MAX])
         kept |= {one.snapshot for one in self._records.values()} - gone
         useless = {*gone, *self.abandoned, *(one.draft for one in self._records.values())}

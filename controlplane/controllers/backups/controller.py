@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import filterfalse
 from typing import Any, Final
 
+from controlplane.base.timing.witnessed_time import WitnessedTime, is_future, known_ms
 from controlplane.client.backup_objects import claim_place, read_settings, write_status
 from controlplane.client.interface import ApiError
 from controlplane.controllers.backups.agents import GATEWAY, AgentJobs
@@ -37,6 +38,7 @@ from controlplane.kube.backups import (
     BackupReport,
     BackupSettings,
     BackupStatus,
+    VolumeBackup,
     claim_of,
     handle_of,
     is_overdue,
@@ -55,6 +57,8 @@ log = logging.getLogger("quarterdeck.backup")
 _PLAN: Final = "plan"
 _PLACE: Final = "place"
 _NODE: Final = "node|"
+#: The key of the ConfigMap with the ``WitnessedTime``.
+_TIME: Final = "time"
 #: The time between two decisions while there is work, and while there is none.
 _BUSY_S: Final = 0.5
 _IDLE_S: Final = 2.0
@@ -79,7 +83,7 @@ class _Parts:
         self.term = term
         self.saves = VolumeSaves(term, status.volumes.request)
         self.restores = VolumeRestores(term)
-        self.failovers = VolumeFailovers(term)
+        self.failovers = VolumeFailovers(term, status.volumes.silences)
         self.replaced = ReplacedDirectories(term)
         self.upkeep = PlaceUpkeep(term, self.saves, status.volumes_trial)
         self.nodes: dict[str, list[str]] = {}
@@ -149,11 +153,14 @@ class BackupController(Controller):
             self.on_stop()
             return None
         status = BackupStatus.of(stored.data)
-        parts = await self._load(status)
+        time = WitnessedTime.decode(stored.data.get(_TIME, ""))
+        parts = await self._load(status, time)
         if not parts.has_synced:  # the objects may have been rewound, which only the place can tell
             return _IDLE_S
         term, is_active = parts.term, parts.term.settings.is_active_in(self._cluster_id())
         term.report = BackupReport()
+        if term.catalog.watch.is_outdated(time):
+            await write_status(self.env.client, _TIME, term.catalog.watch.read())
         term.agents.enforce_deadlines()
         await parts.saves.collect()
         parts.saves.forget_deleted_volumes()
@@ -164,13 +171,17 @@ class BackupController(Controller):
         self._follow_nodes(parts)
         protected = parts.saves.protected([one for one in groups if one[0].spec.claimRef.namespace not in rewound])
         if is_active:
+            # A failed node gets no new backup, so a mark would only prevent its fail-over.
+            living = [one for group in protected for one in group if self._inventory.is_ready(node_of(one))]
+            with term.isolating(living, "the time of its backup cannot be checked"):
+                await term.catalog.mark_misdated(living)
             parts.saves.follow_request(status.requests.volumes, protected)
             parts.saves.start(protected, scheduled=await parts.upkeep.advance(status.requests, protected))
         if (report := self._report(parts, protected)).encode() != stored.data.get("volumes"):
             await write_status(self.env.client, "volumes", report)
         return _BUSY_S if term.agents.jobs or parts.restores.is_active else _IDLE_S
 
-    async def _load(self, status: BackupStatus) -> _Parts:
+    async def _load(self, status: BackupStatus, time: WitnessedTime | None) -> _Parts:
         env, parts, now_s = self.env, self._parts, self.env.clock.monotonic()
         if parts is not None and self._loaded[0] == status.plan and now_s - self._loaded[1] < _RELOAD_S:
             return parts
@@ -185,6 +196,8 @@ class BackupController(Controller):
                 env, self._inventory, settings, await self._open_place(settings), self._cluster_id(),
                 lambda: self.enqueue(_PLACE),
             )  # fmt: skip
+            if time is not None:
+                catalog.watch.resume(time)
             self._loaded = None, now_s
             parts = self._parts = _Parts(BackupTerm(env, settings, self._inventory, agents, catalog, now_s), status)
         await parts.term.catalog.load()
@@ -285,21 +298,8 @@ class BackupController(Controller):
         notes |= dict.fromkeys(map(claim_of, opted_out), "has opted out of backups")
         for other in catalog.others:
             notes[f"cluster {other}"] = f"keeps backups in this location; if it is gone, run `qd backup adopt {other}`"
-        backups = [(volume, catalog.current(volume)) for group in protected for volume in group]
-        made = [backup for _, backup in backups if backup is not None]
-        since = [
-            (claim_of(one), max(backup.time_ms if backup else 0, 1000 * one.metadata.creationTimestamp.seconds))
-            for one, backup in backups
-        ]
-        overdue = {
-            claim: f"has had no backup since {moment_text(since_ms)}"
-            for claim, since_ms in since
-            if is_overdue(max(since_ms, term.settings.since_ms), term.settings.every_s, self.env.clock.wall_ms())
-        }
-        return BackupReport(
-            point_ms=min((one.time_ms for one in made), default=0),
-            waiting_since_ms=min((since_ms for _, since_ms in since), default=0),
-            pause_ms=max((one.pause_ms for one in made), default=0),
+        return replace(
+            self._recovery_points(term, [volume for group in protected for volume in group]),
             request=parts.saves.answered,
             settled_ms=parts.replaced.settled_ms(),
             progress=_limited(report.progress),
@@ -307,8 +307,44 @@ class BackupController(Controller):
             notes=_limited(notes),
             losses=_limited(report.losses),
             warnings=_limited(report.warnings),
-            overdue=_limited(overdue),
+            silences=_limited(parts.failovers.silences()),
         )
+
+    def _recovery_points(self, term: BackupTerm, volumes: VolumeGroup) -> BackupReport:
+        """Return a report with the ages of the backups of these volumes."""
+        now_ms = self.env.clock.wall_ms()
+        enabled_ms = known_ms(term.settings.since_ms, now_ms)
+        made: list[VolumeBackup] = []
+        waiting_ms = []
+        overdue = {}
+        for volume in volumes:
+            backup = term.catalog.current(volume)
+            since_ms = _unsaved_since_ms(volume, backup, now_ms)
+            if since_ms is None:
+                overdue[claim_of(volume)] = "has had no backup for an unknown time, because a clock is or was wrong"
+                continue
+            waiting_ms.append(since_ms)
+            if backup is not None:
+                made.append(backup)
+            if is_overdue(max(since_ms, enabled_ms), term.settings.every_s, now_ms):
+                overdue[claim_of(volume)] = f"has had no backup since {moment_text(since_ms)}"
+        return BackupReport(
+            point_ms=min((one.time_ms for one in made), default=0),
+            waiting_since_ms=min(waiting_ms, default=0),
+            pause_ms=max((one.pause_ms for one in made), default=0),
+            overdue=_limited(overdue),
+            has_unknown_point=len(waiting_ms) < len(volumes),
+        )
+
+
+def _unsaved_since_ms(volume: PersistentVolume, backup: VolumeBackup | None, now_ms: int) -> int | None:
+    """Return the time of the oldest write that the volume's backup may lack, or None if that is unknown."""
+    created_ms = 1000 * volume.metadata.creationTimestamp.seconds
+    if backup is None:
+        return None if is_future(created_ms, now_ms) else created_ms
+    if not (point_ms := backup.point_ms(now_ms)):
+        return None
+    return point_ms if backup.volume == volume.metadata.name else max(point_ms, known_ms(created_ms, now_ms))
 
 
 def _limited(messages: Mapping[str, str]) -> dict[str, str]:

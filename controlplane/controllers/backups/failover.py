@@ -4,18 +4,21 @@ A fail-over loses the writes since the last backup. So it needs evidence that th
 
 - The volumes are *armed*. The controller stores this mark when the agent has confirmed that it will pause their pods
   without a session. It removes the mark when the node is cordoned or its agent stops.
-- The node has been silent for ``FAILOVER_S``. An agent that is connected, or answers requests, is not silent.
+- The node has been silent for ``FAILOVER_S``. An agent that is connected, or answers requests, is not silent. Only
+  monotonic clocks measure this time, and each manager continues the count of its predecessor.
 - The control plane ran when the node fell silent. Otherwise it could not have recorded a planned stop.
 - One snapshot has all volumes of the group, and was not overdue when the node fell silent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.timing.default_timeouts import CROWDED_MOVE_S, NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.timing.witnessed_time import is_future
 from controlplane.controllers.backups.inventory import version_of
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
 from controlplane.kube.backups import (
@@ -42,12 +45,19 @@ __all__ = ["ARMED", "VolumeFailovers", "silent_since_ms"]
 ARMED: Final = f"{GROUP}/failover-armed"
 #: A control plane that has just started finds a node silent within this time. A large one waits longer for agents.
 _NOTICE_S: Final = 20.0
+#: A new manager gives the agent of a silent node this time to answer.
+_ASK_S: Final = 5.0
 
 
 def silent_since_ms(node: Node) -> int | None:
     """When the node was found silent. None if its agent has a session, even if it cannot run pods."""
     ready = (one for one in node.status.conditions if one.type == "Ready" and one.status == "Unknown")
     return next((1000 * one.lastTransitionTime.seconds for one in ready), None)
+
+
+def _silence_of(node: Node) -> str:
+    """Name one period of silence of a node."""
+    return f"{node.metadata.name} {silent_since_ms(node)}"
 
 
 def _is_in_maintenance(node: Node) -> bool:
@@ -66,14 +76,18 @@ class VolumeFailovers:
     Attributes:
         fenced: the handles of the volumes that can fail over, by node.
         confirmed: the same, as each agent has received them. The next round of decisions consumes the entries.
+
+    Args:
+        silences: the last result of :meth:`silences` in an earlier term.
     """
 
-    def __init__(self, term: BackupTerm) -> None:
+    def __init__(self, term: BackupTerm, silences: Mapping[str, str] | None = None) -> None:
         self._term = term
         #: The last state of each of those nodes. A cloud's controller deletes the Node of a machine that is gone.
         self._nodes: dict[str, Node] = {}
-        #: When this term first saw each silence, by the node and the time in its condition.
-        self._silences_s: dict[tuple[str, int | None], float] = {}
+        #: When each silence began at the latest, by its name.
+        self._silences_s: dict[str, float] = {}
+        self._inherited = silences or {}
         #: The nodes that have answered in this term while they were ready.
         self._seen_alive: set[str] = set()
         self.fenced: dict[str, list[str]] = {}
@@ -104,8 +118,21 @@ class VolumeFailovers:
         for name, handle in map(home_of, volumes):
             self.fenced.setdefault(name, []).append(handle)
         self._nodes = {name: node for name in self.fenced if (node := nodes.get(name) or self._nodes.get(name))}
-        silences = ((name, silent_since_ms(node)) for name, node in self._nodes.items())
-        self._silences_s = {key: self._silences_s.get(key, now_s) for key in silences}
+        silences = (_silence_of(node) for node in self._nodes.values() if silent_since_ms(node) is not None)
+        self._silences_s = {key: self._silences_s.get(key, now_s - self._inherited_s(key)) for key in silences}
+
+    def _inherited_s(self, silence: str) -> float:
+        text = self._inherited.get(silence, "")
+        return min(float(text), FAILOVER_S - _ASK_S) if text.isdecimal() else 0.0
+
+    def _silent_s(self, node: Node) -> float:
+        answered_s = self._term.agents.answered_s.get(node.metadata.name, -math.inf)
+        return self._term.env.clock.monotonic() - max(self._silences_s[_silence_of(node)], answered_s)
+
+    def silences(self) -> dict[str, str]:
+        """Return the seconds that each silence has lasted, up to the time of a fail-over."""
+        silent = (node for node in self._nodes.values() if silent_since_ms(node) is not None)
+        return {_silence_of(node): str(int(min(self._silent_s(node), FAILOVER_S))) for node in silent}
 
     async def _mark(self, volume: PersistentVolume, node: Node | None, confirmed: Sequence[str]) -> PersistentVolume:
         inventory = self._term.inventory
@@ -123,12 +150,7 @@ class VolumeFailovers:
                 "together; remove the annotation exclude or failover"
             )
             return
-        if failed_ms is None:
-            return
-        silent_s = term.env.clock.monotonic() - max(
-            self._silences_s[name, failed_ms], term.agents.answered_s.get(name, 0)
-        )
-        if silent_s < FAILOVER_S:
+        if failed_ms is None or self._silent_s(node) < FAILOVER_S:
             return
         if why := self._obstacle(group, node, failed_ms):
             term.report.warnings[claim_of(group[0])] = f"does not fail over, and waits for {name}, because {why}"
@@ -160,20 +182,28 @@ class VolumeFailovers:
             return "the backup location cannot be read"
         if len(backups) < len(group) or len({one.snapshot for one in backups}) > 1:
             return "no backup has all volumes of its pod"
+        # A node without a session can still finish a backup.
+        if not backups[0].point_ms(failed_ms + round(1000 * FAILOVER_S)):
+            return "the age of its last backup is unknown, since a clock was wrong"
         if is_overdue(backups[0].time_ms, term.settings.every_s, failed_ms):
             return f"its last backup, of {moment_text(backups[0].time_ms)}, was overdue"
         return "" if term.inventory.agents() else "no other node is ready"
 
     def _is_witnessed(self, node: Node, failed_ms: int) -> bool:
         agents, clock = self._term.agents, self._term.env.clock
+        if node.metadata.name in self._seen_alive:
+            return True
+        # If the clock has gone back, the failure looks too recent, and an outage may lie between.
+        counted_s = clock.monotonic() - self._silences_s[_silence_of(node)]
+        if is_future(failed_ms + round(1000 * counted_s), clock.wall_ms()):
+            return False
         is_large = heartbeat_interval_s(len(self._term.inventory.nodes.list())) > NODE_HEARTBEAT_S
         moving_s = CROWDED_MOVE_S if is_large else 0.0
         # A slow control plane finds a node silent later than that. The condition says when it began to wait.
         heard_s = next(one.lastHeartbeatTime.seconds for one in node.status.conditions if one.type == "Ready")
         ran_s = min(failed_ms / 1000 - _NOTICE_S - moving_s, (heard_s or failed_ms / 1000) - _NOTICE_S / 2)
         before_s = clock.monotonic() - (clock.wall_ms() / 1000 - ran_s)
-        has_witness = any(since_s <= before_s for since_s in agents.connected_since_s.values())
-        return has_witness or node.metadata.name in self._seen_alive
+        return any(since_s <= before_s for since_s in agents.connected_since_s.values())
 
     def witnesses(self) -> list[str]:
         """The nodes to ask whether the control plane ran, because a node has been silent for this whole term."""

@@ -70,7 +70,7 @@ def history_after(term: BackupTerm, volume: PersistentVolume, order: RestoreOrde
     undone = history.find(order.undoes) if order.undoes else None
     source = order.backup or (undone.backup if undone else "")
     last = last_backup(volume, order.old_handle, backups.values())
-    is_saved = bool(not order.lost and is_first_run and last)
+    is_saved = bool(not order.lost and is_first_run and last and not last.damaged)
     replaced = [one for one in history.replaced if one is not undone]
     if undone is not None and undone.handle and order.backup:  # its directory was out of reach, and expires as usual
         replaced.insert(0, replace(undone, accepted=True))
@@ -165,17 +165,18 @@ class ReplacedDirectories:
         return term.inventory.nodes.get(node) is not None and handle in term.agents.handles.get(node, (handle,))
 
     async def _expire(self, volume: PersistentVolume) -> PersistentVolume:
-        history, now_ms = history_of(volume), self._term.env.clock.wall_ms()
+        history = history_of(volume)
+        time = self._term.catalog.watch.read()
 
         def is_over(files: ReplacedFiles) -> bool:
-            if now_ms - files.time_ms < UNDO_MS or any(files.losses()):
+            if time.age_ms(files.time_ms) < UNDO_MS or any(files.losses()):
                 return False
             # A directory without a backup may have writes that nobody knows of yet.
             handles = (files.handle, retired_handle(volume.metadata.name, files))
             return files.saved or not any(self._may_exist(files.node, handle) for handle in handles)
 
         over = list(filter(is_over, history.replaced))
-        is_fresh = now_ms - history.changed_ms < _SETTLED_MS
+        is_fresh = time.age_ms(history.changed_ms) < _SETTLED_MS
         unused = {handle: node for handle, node in history.unused.items() if is_fresh or self._may_exist(node, handle)}
         unused |= {one.handle: one.node for one in over if one.handle and one.saved}
         if not over and unused == history.unused:
@@ -221,8 +222,10 @@ class ReplacedDirectories:
             message = catalog.save_job(f"keep-{handles[0]}-{len(handles)}", volumes, handles)
             if (status := self._result(node, message, volumes[0])) is None:
                 return
-            status.saved.time_ms = kept[0][1].time_ms  # a restore to a later time must not choose these files
-            made = {one.handle: one for one in await catalog.record(volumes, node, status.saved, is_replaced=True)}
+            first = kept[0][1]
+            status.saved.time_ms = first.time_ms  # a restore to a later time must not choose these files
+            recorded = await catalog.record(volumes, node, status.saved, is_replaced=True, follows=first.backup)
+            made = {one.handle: one for one in recorded}
         for volume, files in kept:
             await self._update(volume, replace(files, backup=made[files.handle].name, saved=True))
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.timing.witnessed_time import WitnessedTime, known_ms
 from controlplane.client.restic.command import INSTALL_HINT
 from controlplane.controllers.backups.agents import AgentJob
 from controlplane.controllers.backups.backups_decide import workloads_of
@@ -59,6 +60,10 @@ class _LongPause(JsonRecord):
     wait_s: int = 0
     until_ms: int = 0
     settings: str = ""
+
+    def is_over(self, time: WitnessedTime) -> bool:
+        began_ms = known_ms(self.until_ms - 1000 * self.wait_s, time.now_ms)
+        return not began_ms or time.age_ms(began_ms) >= 1000 * self.wait_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,18 +180,24 @@ class VolumeSaves:
         return self._term.catalog.current(group[0]) is None
 
     def _saved_ms(self, group: VolumeGroup) -> int:
-        """The time of the last snapshot with the directories of all these volumes, or 0."""
+        """The recovery point of the last snapshot with the directories of all these volumes, or 0."""
         backups = [
-            one for volume in group if (one := self._term.catalog.current(volume)) and one.handle == handle_of(volume)
+            one for volume in group if (one := self._term.catalog.last(volume)) and one.handle == handle_of(volume)
         ]
-        return backups[0].time_ms if len(backups) == len(group) and len({one.snapshot for one in backups}) == 1 else 0
+        if len(backups) < len(group) or len({one.snapshot for one in backups}) > 1:
+            return 0
+        return backups[0].point_ms(self._term.env.clock.wall_ms())
 
     def _is_due(self, group: VolumeGroup, saved_ms: int) -> bool:
-        clock = self._term.env.clock
+        term = self._term
+        clock = term.env.clock
+        wait_s: float = term.settings.every_s
+        if any(one.damaged for one in filter(None, map(term.catalog.last, group))):
+            wait_s = min(wait_s, _RETRY_S)  # as after a failure
         return (
-            clock.wall_ms() - saved_ms >= 1000 * self._term.settings.every_s
+            clock.wall_ms() - saved_ms >= 1000 * wait_s
             and clock.monotonic() >= self._failed.get(group[0].metadata.name, ("", 0.0))[1]
-            and clock.wall_ms() >= self._long_pause(group).until_ms
+            and self._long_pause(group).is_over(term.catalog.watch.read())
         )
 
     def _has_slot(self, node: str) -> bool:

@@ -99,8 +99,12 @@ class TiedVolumes:
     def _age(self, volume: PersistentVolume) -> str:
         if self._index.objects.backups is None:
             return "its backups are unknown"
-        backup = self._backup(volume)
-        return "no backup" if backup is None else f"newest backup {span_text(self._index.now_ms - backup.time_ms)} old"
+        if (backup := self._backup(volume)) is None:
+            return "no backup"
+        point_ms = backup.point_ms(self._index.now_ms)
+        return (
+            f"newest backup {span_text(self._index.now_ms - point_ms)} old" if point_ms else "a backup of unknown age"
+        )
 
     def _no_failover(self, group: list[PersistentVolume]) -> str:
         """The conditions of ``controllers.backups.failover`` that can be known before the failure."""
@@ -115,7 +119,7 @@ class TiedVolumes:
             why = "backups are off"
         elif len(backups) < len(group) or len({one.snapshot for one in backups}) > 1:
             why = "no backup has all volumes of its pod"
-        elif is_overdue(backups[0].time_ms, plan.every_s, index.now_ms):
+        elif is_overdue(backups[0].point_ms(index.now_ms), plan.every_s, index.now_ms):
             why = "the backup is overdue"
         elif node is None or node.spec.unschedulable:
             why = "the node is cordoned"

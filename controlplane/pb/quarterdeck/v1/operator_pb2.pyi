@@ -274,22 +274,30 @@ class DataAtRisk(_message.Message):
     SURVIVES_FIELD_NUMBER: _builtins.int
     OBJECTS_SECONDS_FIELD_NUMBER: _builtins.int
     VOLUMES_SECONDS_FIELD_NUMBER: _builtins.int
+    VOLUMES_UNKNOWN_FIELD_NUMBER: _builtins.int
+    BACKUP_STORAGE_FIELD_NUMBER: _builtins.int
     survives: _builtins.str
     """The loss that the copy survives: machines, data_directories or nothing."""
     objects_seconds: _builtins.float
     """The bound for objects and other keys. Infinite: there is no copy, or its end is unknown."""
     volumes_seconds: _builtins.float
     """The bound for the files of volumes. Not set if no volume is backed up."""
+    volumes_unknown: _builtins.bool
+    """Volumes are backed up, but no bound is known for them. Then volumes_seconds is not set."""
+    backup_storage: _builtins.str
+    """What holds the location of `qd backup enable`: remote, attached, own or unknown. Empty for other copies."""
     def __init__(
         self,
         *,
         survives: _builtins.str = ...,
         objects_seconds: _builtins.float = ...,
         volumes_seconds: _builtins.float | None = ...,
+        volumes_unknown: _builtins.bool = ...,
+        backup_storage: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds", "volumes_seconds", b"volumes_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds", "objects_seconds", b"objects_seconds", "survives", b"survives", "volumes_seconds", b"volumes_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds", "backup_storage", b"backup_storage", "objects_seconds", b"objects_seconds", "survives", b"survives", "volumes_seconds", b"volumes_seconds", "volumes_unknown", b"volumes_unknown"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__volumes_seconds: _TypeAlias = _typing.Literal["volumes_seconds"]  # noqa: Y015
     _WhichOneofArgType__volumes_seconds: _TypeAlias = _typing.Literal["_volumes_seconds", b"_volumes_seconds"]  # noqa: Y015

@@ -25,6 +25,8 @@ __all__ = ["list_", "status"]
 
 
 def _consistency(backup: VolumeBackup) -> str:
+    if backup.damaged:
+        return "DAMAGED"
     pause = f"paused {span_text(backup.pause_ms)}" if backup.pause_ms else ""
     return ", ".join(filter(None, ("hooks" if backup.method == "hooks" else "", pause))) or "unchanged"
 
@@ -125,9 +127,10 @@ def _kept_as(files: ReplacedFiles) -> str:
 def _cells(backup: VolumeBackup | None, now_ms: int) -> tuple[str, ...]:
     if backup is None:
         return ("none", "-", "-", "-")
+    point_ms = backup.point_ms(now_ms)
     return (
         moment_text(backup.time_ms),
-        span_text(now_ms - backup.time_ms),
+        span_text(now_ms - point_ms) if point_ms else "unknown",
         size_text(backup.size_bytes),
         _consistency(backup),
     )

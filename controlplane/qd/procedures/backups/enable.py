@@ -9,23 +9,22 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import click
-
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.client.backup_objects import definitions, read_settings, write_settings
 from controlplane.client.restic.command import INSTALL_HINT, Restic, repository_in
+from controlplane.kube.backup_health import storage_problems
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.qd.cli_common.common import Client, CliSettings, err, fail
+from controlplane.qd.cli_common.secret_output import echo_secret
 from controlplane.qd.procedures.backups.location import cluster_id_of, given_secret, save_cluster_keys, warn_about_token
 from controlplane.qd.procedures.backups.progress import current_status
 from controlplane.qd.procedures.backups.requests import save_objects
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.encryption import new_identity
 from controlplane.recovery.lineage import lineage_of, other_writer
-from controlplane.recovery.object_store import is_url
 from controlplane.recovery.place import BackupPlace, credentials_in, keys_of, place_named
 from controlplane.recovery.repository import Repository, clusters
 
@@ -72,7 +71,7 @@ async def enable_backups(
             await client.apply(definition)
         await write_settings(client, settings, before=stored)
         err.print("Keep this secret outside the cluster. Without it, nobody can read the backups:")
-        click.echo(settings.key)
+        echo_secret(settings.key)
         if replace(settings, since_ms=before.since_ms) != before:
             secret = ", with a new secret" if before.key not in ("", settings.key) else ""
             await cli.report(f"enabled backups to {place}{secret}: {settings.schedule}, keeping {settings.retention}")
@@ -156,6 +155,8 @@ async def _confirm(client: Client, settings: BackupSettings) -> None:
     """Wait for the first backup of the objects, which proves that the leader reaches the place."""
     if failures := await save_objects(client):
         fail(f"the settings are stored, but {'; '.join(failures.values())}")
+    for problem in storage_problems(await current_status(client)):
+        err.print(f"! {problem.what}. {problem.remedy}")
     if not settings.node_key_id:
         err.print(f"! volumes are not backed up. {INSTALL_HINT}. Do that on every machine, then repeat this command")
         return
@@ -163,7 +164,7 @@ async def _confirm(client: Client, settings: BackupSettings) -> None:
         f"volumes: backed up every {span_text(1000 * settings.every_s)}, beginning now; a restore trial runs every "
         f"{span_text(1000 * settings.trial_every_s)}. See `qd backup status`"
     )
-    if not is_url(settings.place):
+    if not settings.is_bucket:
         err.print(
             f"{settings.place} must outlive the machines. Mount it on each machine with a replica, and on no other"
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from controlplane.base.errors import ConfigError
@@ -34,8 +34,8 @@ class AmbiguousRestoreError(ConfigError):
 def newest_backup(backups: Sequence[VolumeBackup], claim: str) -> VolumeBackup:
     if not backups:
         raise ConfigError(
-            f"the claim {claim} has no backup of that time or before, so nothing was changed; see `qd backup list`. "
-            "`qd snapshot restore` restores objects without their volumes"
+            f"the claim {claim} has no backup of that time or before that can be restored, so nothing was changed; "
+            "see `qd backup list`. `qd snapshot restore` restores objects without their volumes"
         )
     return backups[-1]
 
@@ -50,7 +50,13 @@ class BackupChoice:
 
     @cached_property
     def due(self) -> list[VolumeBackup]:
-        return [one for one in self.backups if self.time_ms is None or one.time_ms <= self.time_ms]
+        """The backups to choose from, the oldest first. A time can only be compared with their recorded times."""
+        damaged = {one.snapshot for one in self.backups if one.damaged}
+        usable = [one for one in self.backups if one.snapshot not in damaged]
+        if self.time_ms is None:
+            return usable
+        dated = (replace(one, order_ms=0) for one in usable if one.time_ms <= self.time_ms)
+        return sorted(dated, key=lambda one: one.time_ms)
 
     def of_volume(self, volume: PersistentVolume) -> VolumeBackup | None:
         """Return the backup with the files that a volume had at the chosen time."""
@@ -117,7 +123,7 @@ class BackupChoice:
             elif saved[claim].metadata.name not in retained:  # the latest volume has no backup yet
                 last = {one.volume: one for one in related if one.claim == claim}
                 if last:
-                    candidates[claim] = sorted(last.values(), key=lambda one: -one.time_ms)
+                    candidates[claim] = sorted(last.values(), key=lambda one: one.rank, reverse=True)
         if candidates:
             raise self._ambiguity(candidates, self._complete_choices(candidates, related))
         return usual | chosen

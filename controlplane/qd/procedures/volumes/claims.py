@@ -114,7 +114,17 @@ async def plan_claims(
             same = {other for other in group if plans[other].backup.snapshot == plan.backup.snapshot}
             if others := sorted({*group, *live_group.get(key, ())} - same):
                 plans[key] = replace(plan, remark=f"{plan.remark}; ! that backup lacks {', '.join(others)} of its pod")
-    return list(plans.values())
+    return [_with_damage_noted(plan, backups) for plan in plans.values()]
+
+
+def _with_damage_noted(plan: ClaimRestore, backups: Sequence[VolumeBackup]) -> ClaimRestore:
+    """Say if the volume's next backup is damaged, because the user may have meant that one."""
+    own = [one for one in backups if one.volume == plan.backup.volume]
+    names = [one.name for one in own]
+    following = own[names.index(plan.backup.name) + 1 :]
+    if not following or not following[0].damaged:
+        return plan
+    return replace(plan, remark=f"{plan.remark}; ! the later backup of {moment_text(following[0].time_ms)} is damaged")
 
 
 async def order_claims(client: Client, plans: Sequence[ClaimRestore], restore_id: str, *, is_alone: bool) -> list[str]:

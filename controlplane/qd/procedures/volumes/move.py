@@ -15,11 +15,11 @@ from controlplane.kube.backups import (
     DIRECTORY_MISSING,
     OrderCause,
     RestoreOrder,
+    age_text,
     claim_of,
     current_backup,
     moment_text,
     order_of,
-    span_text,
 )
 from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volume_groups import home_of
@@ -72,6 +72,7 @@ async def move_lost(client: Client, nodes: Sequence[str], *, dry_run: bool, yes:
     """Restore the volumes of lost nodes from their last backups, after showing how much time is lost."""
     backups = await list_backups(client, (await current_status(client)).plan.place_id)
     rows, orders, without, order_id = [], [], [], SystemRand().token(4).hex()
+    now_ms = SystemClock().wall_ms()
     for node in dict.fromkeys(name.removeprefix("node/") for name in nodes):
         seen_ms = await _last_seen_ms(client, node)
         lost = await _lost_volumes(client, node, is_ready=seen_ms is None)
@@ -84,7 +85,8 @@ async def move_lost(client: Client, nodes: Sequence[str], *, dry_run: bool, yes:
             if lost.isdisjoint(names):
                 continue
             for volume, backup in saved:
-                loss = span_text((seen_ms or SystemClock().wall_ms()) - backup.time_ms)
+                end_ms = seen_ms or now_ms
+                loss = age_text(min(backup.point_ms(now_ms), end_ms), end_ms)
                 rows.append((claim_of(volume), node, moment_text(backup.time_ms), f"up to {loss}"))
             order = RestoreOrder(order_id, saved[0][1].name, lost=True, group=names, cause=OrderCause.LOST_NODE)
             orders.append((saved[0][0], order))
