@@ -25,6 +25,8 @@ STORE_PREFIX: Final = b"/quarterdeck/store/"
 RECORD_KEY: Final = STORE_PREFIX + b"record"
 #: The id of the move that is in progress. The key has the lease of the move's coordinator.
 MOVE_KEY: Final = STORE_PREFIX + b"move"
+#: The EarlierRequests of the built-in store, for a few minutes after a move to etcd.
+EARLIER_REQUESTS_KEY: Final = STORE_PREFIX + b"requests"
 #: One key in each own range, which is written only to cause an event.
 TICK_KEYS: Final = (STORE_PREFIX + b"tick", b"/registry/quarterdeck.tick")
 
@@ -92,9 +94,15 @@ async def check_permissions(kv: KVStore) -> None:
             raise StatusError(error.code, f"etcd's user lacks a permission: run `{grant}`") from error
 
 
-async def own_pages(kv: KVStore, revision: int = 0) -> AsyncIterator[e.RangeResponse]:
+def own_pages(kv: KVStore, revision: int = 0) -> AsyncIterator[e.RangeResponse]:
     """Read all keys of the cluster in order, at one revision. For the newest one, the first page's header has it."""
-    for low, high in OWN_RANGES:
+    return pages_of(kv, OWN_RANGES, revision)
+
+
+async def pages_of(
+    kv: KVStore, ranges: Iterable[tuple[bytes, bytes]], revision: int = 0
+) -> AsyncIterator[e.RangeResponse]:
+    for low, high in ranges:
         request = e.RangeRequest(key=low, range_end=high, limit=_PAGE_KEYS, revision=revision)
         while True:
             page = await kv.range(request, timeout_ms=_PAGE_TIMEOUT_MS)

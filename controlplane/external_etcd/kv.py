@@ -47,7 +47,7 @@ _ATTEMPT_S: Final = 1.5
 _LAST_ATTEMPT_S: Final = 0.05
 #: The TTL of a lease for markers, and how long a lease is used for new markers.
 #: So a request id is remembered for 240 to 300 seconds.
-_MARKER_TTL_S: Final = 300
+MARKER_TTL_S: Final = 300
 _MARKER_LEASE_S: Final = 60.0
 _LEASE_ID_MAX: Final = (1 << 63) - 1
 _NO_SPACE: Final = no_space().message
@@ -284,7 +284,7 @@ class RemoteKV:
         lease, until_s = self._marker_lease
         if lease and self._clock.monotonic() < until_s:
             return lease
-        granted = await self.lease_grant(e.LeaseGrantRequest(TTL=_MARKER_TTL_S), timeout_ms=timeout_ms)
+        granted = await self.lease_grant(e.LeaseGrantRequest(TTL=MARKER_TTL_S), timeout_ms=timeout_ms)
         self._marker_lease = (granted.ID, self._clock.monotonic() + _MARKER_LEASE_S)
         return granted.ID
 

@@ -18,6 +18,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.etcd.kv import finish_scan, finish_txn, is_serializable
 from controlplane.etcd.local_watch import watch_keyspace
 from controlplane.external_etcd.bursts import WriteBursts
+from controlplane.external_etcd.earlier_requests import RetryGuard
 from controlplane.external_etcd.keys import TERM_KEY, has_own_ends, is_own, is_own_txn
 from controlplane.external_etcd.kv import DEFAULT_TIMEOUT_MS, RemoteKV
 from controlplane.external_etcd.mirror import Mirror
@@ -54,6 +55,7 @@ class MirroredKV:
         self.freeze = Freeze()
         self._remote = remote
         self._bursts = WriteBursts(busy_s)
+        self._retries = RetryGuard()
         self._mirror = mirror
         self._clock = clock
         self._progress_every_s = progress_every_s
@@ -191,8 +193,14 @@ class MirroredKV:
         send: Callable[..., Awaitable[ResponseT]],
         request: Any,
         patient: PatientCaller | None = None,
+        first_attempt_index: int = 0,
         **options: Any,
     ) -> ResponseT:
+        if request_id := options.get("request_id"):
+            if not await self._mirror.reach(1):
+                why = self._mirror.failure or "this replica is still loading its keys"
+                raise StatusError(Code.UNAVAILABLE, f"etcd is unavailable: {why}")
+            self._retries.check(self._mirror.keyspace, request_id, first_attempt_index)
         await self._bursts.begin(patient)
         try:
             self.freeze.before_write()
@@ -217,7 +225,9 @@ class MirroredKV:
     ) -> e.TxnResponse:
         if is_read_only(request):
             return await self._read_txn(request, timeout_ms)
-        return await self._write(self._remote.txn, request, patient, request_id=request_id, timeout_ms=timeout_ms)
+        return await self._write(
+            self._remote.txn, request, patient, first_attempt_index, request_id=request_id, timeout_ms=timeout_ms
+        )
 
     async def put(self, request: e.PutRequest, **options: Any) -> e.PutResponse:
         return await self._write(self._remote.put, request, **options)

@@ -15,7 +15,7 @@ import grpc
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import Code, StatusError
-from controlplane.etcd.calls import Context, request_id_of, timeout_ms_of
+from controlplane.etcd.calls import Context, first_attempt_index_of, request_id_of, timeout_ms_of
 from controlplane.etcd.cluster import ETCD_VERSION, announced_removal, wire_members
 from controlplane.external_etcd.group import ExternalGroup
 from controlplane.external_etcd.keys import is_own_txn
@@ -162,7 +162,11 @@ class EtcdServices(_Refusing):
 
 
 def _options(context: Context) -> dict[str, Any]:
-    return {"request_id": request_id_of(context), "timeout_ms": timeout_ms_of(context)}
+    return {
+        "request_id": request_id_of(context),
+        "first_attempt_index": first_attempt_index_of(context),
+        "timeout_ms": timeout_ms_of(context),
+    }
 
 
 def _check_keys(**op: Any) -> None:

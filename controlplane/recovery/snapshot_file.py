@@ -19,6 +19,7 @@ from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.snapshots import SnapshotInfo, encode_snapshot_file, read_snapshot_file
 from controlplane.store import snapshot
+from controlplane.store.applied_log import Dedup
 from controlplane.store.auth import Auth
 from controlplane.store.leases import Leases
 from controlplane.store.snapshot import read_header
@@ -68,7 +69,11 @@ def contents(path: Path) -> Sequence[KeyValue]:
 
 
 def state_of_keys(
-    keys: Iterable[KeyValue], ttls: Mapping[int, int], file: SnapshotHeader, auth: Auth | None = None
+    keys: Iterable[KeyValue],
+    ttls: Mapping[int, int],
+    file: SnapshotHeader,
+    auth: Auth | None = None,
+    dedup: Dedup | None = None,
 ) -> Iterator[bytes]:
     """The stream of a store that has these keys and no history."""
     state = snapshot.load(Store(cluster_id=file.cluster_id).snapshot())
@@ -82,7 +87,10 @@ def state_of_keys(
     leases = Leases()
     for lease_id, ttl_s in ttls.items():
         leases.grant(lease_id, ttl_s)
-    return snapshot.cut(state.header, state.keyspace, auth or state.auth, leases, state.dedup)
+    if dedup is None:
+        dedup = state.dedup
+    state.header.dedup_floor = dedup.floor
+    return snapshot.cut(state.header, state.keyspace, auth or state.auth, leases, dedup)
 
 
 def write_snapshot(path: Path, header: SnapshotHeader, store: Store) -> None:

@@ -43,6 +43,7 @@ from controlplane.pb.quarterdeck.internal.v1.command_pb2 import (
     RestoreProgress,
 )
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import StateHeader
+from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EarlierRequests
 from controlplane.store import errors, snapshot, txn
 from controlplane.store.applied_log import Dedup, StateHash
 from controlplane.store.auth import Auth, permit
@@ -162,6 +163,10 @@ class Store:
     @property
     def restores(self) -> Restores:
         return restores_in(self._keyspace)
+
+    def remembered_requests(self) -> EarlierRequests:
+        """The request ids for the store that replaces this one; see :func:`refusing_retries`."""
+        return EarlierRequests(ids=list(self._dedup.entries()), floor=self._dedup.floor)
 
     def state_hash(self, revision: int = 0) -> str:
         """Hex digest of everything applied up to ``hashed_revision``, or up to a recent one. It is the same on all
@@ -561,6 +566,16 @@ class SnapshotInstall:
         """Replace the store's state. Raises CorruptStateError and changes nothing if the snapshot is incomplete or
         belongs to another cluster."""
         self._store.take(self._loading.finish())
+
+
+def refusing_retries(earlier: EarlierRequests, index: int) -> Dedup:
+    """Return the first request ids of a store that replaces another one, and whose log begins at ``index``."""
+    dedup = Dedup()
+    dedup.floor = earlier.floor
+    refusal = _rejection(errors.forgotten())
+    for request_id in dict.fromkeys(earlier.ids):
+        dedup.remember(request_id, index, refusal)
+    return dedup
 
 
 def _create_revisions(lease: Lease, keyspace: Keyspace) -> dict[bytes, int]:

@@ -11,6 +11,7 @@ import subprocess
 import time
 from contextlib import AsyncExitStack, suppress
 
+import grpc
 import pytest
 
 from controlplane.base.clock import SystemClock
@@ -20,8 +21,11 @@ from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.interface import AlreadyExistsError, ApiError, UnavailableError
 from controlplane.client.shared import SharedInformers
 from controlplane.external_etcd.keys import MOVE_KEY
+from controlplane.kube.kinds import wrap
 from controlplane.local import pods
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 from controlplane.qd.local_cluster import etcdctl
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.replica.moving.saved import load_store
@@ -64,6 +68,22 @@ class Site:
 
     def next_move(self):
         return ["store", "move", *(["embedded"] if self.settled_on_etcd() else [*self.etcd.options(), "--overwrite"])]
+
+    def create_and_delete(self, request_id):
+        """Send a write that would succeed each time, but for its request id. Return whether it was applied."""
+        self.settled_on_etcd()
+        tls, once = self.cluster.pki.admin, ConfigMap(metadata={"name": "once", "namespace": "default"})
+        credentials = grpc.ssl_channel_credentials(*(one.read_bytes() for one in (tls.ca, tls.key, tls.cert)))
+        with grpc.secure_channel(self.cluster.spec.endpoints[0], credentials) as channel:
+            stub = ResourcesStub(channel)
+            try:
+                stub.Create(api_pb2.CreateRequest(object=wrap(once), options={"request_id": request_id}))
+            except grpc.RpcError as error:
+                if ("qd-outcome", "unknown") not in error.trailing_metadata():
+                    raise
+                return False
+            stub.Delete(api_pb2.DeleteRequest(resource="configmaps", namespace="default", name="once"))
+        return True
 
     def interrupt_move(self, chance):
         victims = chance.choice([["command"], ["r1"], ["r2"], ["r1", "r3"], ["r1", "r2", "r3"], ["etcd"]])
@@ -138,8 +158,14 @@ async def under_load(site, work):
 
 async def test_a_cluster_moves_to_etcd_and_back_without_a_lost_write_or_a_restarted_pod(site):
     def work():
+        assert site.create_and_delete(b"1" * 16)
         assert "the cluster uses etcd" in site.qd.ok(*site.next_move()).stderr
+        assert not site.create_and_delete(b"1" * 16)
+        assert site.create_and_delete(b"2" * 16)
         assert "the cluster uses the built-in store" in site.qd.ok(*site.next_move()).stderr
+        assert not site.create_and_delete(b"1" * 16)
+        assert not site.create_and_delete(b"2" * 16)
+        assert site.create_and_delete(b"3" * 16)
 
     await under_load(site, work)
     assert list(site.cluster.replica_dir("r1").glob("before-move-*/wal"))

@@ -2,7 +2,8 @@
 
 1. The ``coordinator``, which is the replica whose ``service`` was called, writes the move's id to etcd, with a lease.
 2. Each replica, as a ``participant``, records the move in its data directory (``saved``), and refuses writes.
-3. The coordinator copies the keys, or lets each replica ``seed`` its built-in store. It compares the copies.
+3. The coordinator copies the keys and the recent request ids, or lets each replica ``seed`` its built-in store. It
+   compares the copies.
 4. One transaction in etcd commits the move, but only while the id is still there.
 5. Each participant reads the decision in etcd. After a commit, it switches. If the id is gone without a commit, the
    move can never commit, and it accepts writes again.

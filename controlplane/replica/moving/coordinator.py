@@ -13,7 +13,9 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
 from controlplane.external_etcd.continuity import record_in
+from controlplane.external_etcd.earlier_requests import requests_in_etcd
 from controlplane.external_etcd.keys import (
+    EARLIER_REQUESTS_KEY,
     MEMBERS_PREFIX,
     MOVE_KEY,
     OWN_RANGES,
@@ -22,14 +24,14 @@ from controlplane.external_etcd.keys import (
     check_permissions,
     count_keys,
 )
-from controlplane.external_etcd.kv import RemoteKV
+from controlplane.external_etcd.kv import MARKER_TTL_S, RemoteKV
 from controlplane.external_etcd.leadership import ReplicaLease
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.peers_pb2 import RosterEntry
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdRecord, MoveRequest, MoveStep, PendingMove, StoreSeed
 from controlplane.recovery.mirror_log import lease_ttls
-from controlplane.replica.backend import Backend
+from controlplane.replica.backend import Backend, EmbeddedBackend
 from controlplane.replica.moving.participant import CHANNEL
 from controlplane.replica.moving.seed import digest_of, moved_keys
 from controlplane.store.keyspace import prefix_end
@@ -81,6 +83,8 @@ class StoreMove:
         if self._to_etcd and self._backend.etcd is not None:
             await self._reconnect(record)
             return
+        if old := [one.name for one in members if not one.build]:
+            raise _refused(f"upgrade {', '.join(old)} first: up to release 0.10.0, a move may apply a write twice")
         if self._to_etcd:
             await self._check_destination(record if written_at else None)
             record.state, record.cluster_id = EtcdRecord.INCOMPLETE, self._cluster_id
@@ -137,12 +141,15 @@ class StoreMove:
         leases = await lease_ttls(self._backend.kv, keys)
         if self._to_etcd:
             await self._copy(keys, leases)
+            await self._copy_request_ids()
             await self._write(*(put_op(MEMBERS_PREFIX + one.name.encode(), one.SerializeToString()) for one in members))
             record.state, record.revision_offset = EtcdRecord.ACTIVE, revision + RESTORE_REVISIONS
             built_in = [await asyncio.to_thread(digest_of, (await moved_keys(self._backend.kv))[0])]
         else:
             record.state = EtcdRecord.RETIRED
             seed = StoreSeed(move_id=self._move.id, revision=revision, leases=leases, members=members)
+            seed.requests.CopyFrom(await requests_in_etcd(self._etcd, revision))
+            seed.index = revision + RESTORE_REVISIONS
             built_in = await self._ask_all(MoveStep(seed=seed), _SEED_MS)
         in_etcd = await asyncio.to_thread(digest_of, (await moved_keys(self._etcd))[0])
         if set(built_in) != {in_etcd}:
@@ -181,6 +188,13 @@ class StoreMove:
             if self._clock.monotonic() - reported_s >= _REPORT_S:
                 reported_s = self._clock.monotonic()
                 await self._say(f"copied {copied} of {len(keys)} keys")
+
+    async def _copy_request_ids(self) -> None:
+        """Call this after the keys were read, so that it misses no write that the copy has."""
+        assert isinstance(self._backend, EmbeddedBackend)
+        value = self._backend.store.remembered_requests().SerializeToString()
+        lease = await self._etcd.lease_grant(e.LeaseGrantRequest(TTL=MARKER_TTL_S))
+        await self._write(e.RequestOp(request_put=e.PutRequest(key=EARLIER_REQUESTS_KEY, value=value, lease=lease.ID)))
 
     async def _write(self, *ops: e.RequestOp) -> None:
         """Write to etcd, but only while this move is open."""

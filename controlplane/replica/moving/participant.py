@@ -12,6 +12,7 @@ from typing import Final, Literal
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, ConfigError, QuarterdeckError, StatusError, StoreChangedError
 from controlplane.base.processes.options import split_address
+from controlplane.base.processes.process import version
 from controlplane.base.rand import Rand
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.external_etcd.config import StoreConfig
@@ -153,7 +154,7 @@ class MoveParticipant:
                 raise ConfigError("from its machine, these addresses lead to another etcd")
         return RosterEntry(
             name=me.name, peer_address=me.peer, client_endpoint=me.client, metrics_endpoint=me.metrics,
-            non_voting=config.non_voting,
+            non_voting=config.non_voting, build=version(),
         ).SerializeToString()  # fmt: skip
 
     async def _freeze(self, move: PendingMove) -> None:

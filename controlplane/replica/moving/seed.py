@@ -25,7 +25,7 @@ from controlplane.replica.config import ReplicaConfig
 from controlplane.replica.moving.saved import seed_folder
 from controlplane.store.kv import KVStore
 from controlplane.store.snapshot import FORMAT_VERSION
-from controlplane.store.store import Store
+from controlplane.store.store import Store, refusing_retries
 
 
 async def moved_keys(kv: KVStore, revision: int = 0) -> tuple[list[KeyValue], int]:
@@ -55,13 +55,12 @@ def write_seed(config: ReplicaConfig, cluster_id: int, seed: StoreSeed, keys: Se
         for one in sorted(seed.members, key=lambda one: ids[one.name])
     )
     header = SnapshotHeader(
-        cluster_id=cluster_id, members=to_wire(members), index=FIRST_SNAPSHOT_INDEX, term=1,
+        cluster_id=cluster_id, members=to_wire(members), index=seed.index or FIRST_SNAPSHOT_INDEX, term=1,
         revision=seed.revision + RESTORE_REVISIONS, state_format_version=FORMAT_VERSION,
     )  # fmt: skip
-    folder, state = (
-        seed_folder(config.data_dir, seed.move_id),
-        state_of_keys(keys, dict(sorted(seed.leases.items())), header),
-    )
+    folder = seed_folder(config.data_dir, seed.move_id)
+    dedup = refusing_retries(seed.requests, header.index)
+    state = state_of_keys(keys, dict(sorted(seed.leases.items())), header, dedup=dedup)
     with closing(RealDisk(folder, create=True)) as disk:
         write_founding(disk, Founding(cluster_id, ids[config.name], Membership(members)))
         seed_data_dir(disk, LogOwner(cluster_id, ids[config.name]), header, state)

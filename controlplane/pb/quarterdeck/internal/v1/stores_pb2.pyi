@@ -317,14 +317,22 @@ class StoreSeed(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
     move_id: _builtins.str
     revision: _builtins.int
+    index: _builtins.int
+    """The index of the first log entry. It is above all indexes that clients got from an earlier built-in store."""
     @_builtins.property
     def leases(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """The remaining seconds of each lease."""
 
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_peers_pb2.RosterEntry]: ...
+    @_builtins.property
+    def requests(self) -> Global___EarlierRequests:
+        """Releases up to 0.10.0 do not send these two."""
+
     def __init__(
         self,
         *,
@@ -332,11 +340,41 @@ class StoreSeed(_message.Message):
         revision: _builtins.int = ...,
         leases: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         members: _abc.Iterable[_peers_pb2.RosterEntry] | None = ...,
+        requests: Global___EarlierRequests | None = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases", "members", b"members", "move_id", b"move_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "leases", b"leases", "members", b"members", "move_id", b"move_id", "requests", b"requests", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StoreSeed: _TypeAlias = StoreSeed  # noqa: Y015
+
+@_typing.final
+class EarlierRequests(_message.Message):
+    """The writes that the former store may have applied. The new store refuses their retries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    FLOOR_FIELD_NUMBER: _builtins.int
+    floor: _builtins.int
+    """The id of a write whose first attempt preceded this log index may have been forgotten."""
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The remembered request ids, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        floor: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["floor", b"floor", "ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EarlierRequests: _TypeAlias = EarlierRequests  # noqa: Y015
