@@ -8,20 +8,21 @@ from pathlib import Path
 
 import click
 
-from controlplane.qd.cli.recovery_options import KEY_OPTION, encryption_option
+from controlplane.qd.cli.recovery_options import encryption_option, source_options
 from controlplane.qd.cli_common.common import coroutine, err, settings_of
 from controlplane.qd.cli_common.options import output_option
 from controlplane.qd.cli_common.tables import table
 from controlplane.qd.old_access.decision import describe
 from controlplane.qd.procedures.old_access import review_file
-from controlplane.qd.procedures.snapshots.place import local_place, scratch_folder
-from controlplane.recovery.point_in_time import format_time, materialize
+from controlplane.qd.procedures.snapshots.place import local_place
+from controlplane.qd.procedures.snapshots.source import Source, open_snapshot
+from controlplane.recovery.point_in_time import format_time
 from controlplane.recovery.snapshot_file import SnapshotSummary, summary_of
 
 
 @click.command()
 @click.argument("path", required=False, metavar="[PATH|URL]")
-@KEY_OPTION
+@source_options
 @encryption_option
 @output_option
 @click.pass_context
@@ -29,27 +30,28 @@ from controlplane.recovery.snapshot_file import SnapshotSummary, summary_of
 async def inspect(
     context: click.Context,
     path: str | None,
+    to_revision: int | None,
+    to_time: str | None,
     key_file: Path | None,
+    cluster: str | None,
     encryption_provider_config: Path | None,
     output: str,
 ) -> None:
-    """Show the number of keys of each kind and their size, for a snapshot file or the newest state in a folder or URL
-    of backups. Default: the local cluster's backups. The file is verified completely.
+    """Show the number of keys of each kind and their size, for anything that `qd snapshot restore` reads. Default: the
+    newest state in the local cluster's backups. The file is verified completely.
 
     For the state of an earlier release, it also lists what relies on its security holes, as `qd upgrade` does.
     """
     settings = settings_of(context)
-    location = path or local_place(settings)
-    with scratch_folder() as scratch:
-        found = materialize(location, key_file=key_file, scratch=scratch, say=err.print)
+    async with open_snapshot(Source(path or local_place(settings), to_revision, to_time, key_file, cluster)) as found:
         contents = summary_of(found.path)
         reliances = review_file(
             found.path, settings.pki(), local_folder=settings.local_folder(), encryption=encryption_provider_config
         )
     if output == "json":
-        click.echo(json.dumps(_as_dict(contents, found.snapshot, found.entries_replayed), indent=2))
+        click.echo(json.dumps(_as_dict(contents, found.origin, found.entries_replayed), indent=2))
     else:
-        click.echo(_text(contents, found.snapshot, found.entries_replayed))
+        click.echo(_text(contents, found.origin, found.entries_replayed))
     for line in describe(reliances):
         err.print(line)
 

@@ -14,9 +14,10 @@ from controlplane.qd.cli.recovery_options import CLUSTER_OPTION, KEY_OPTION
 from controlplane.qd.cli_common.common import coroutine, err, fail
 from controlplane.qd.cli_common.options import output_option
 from controlplane.qd.procedures.snapshots.place import is_repository, keys_of, open_repository, scratch_folder
+from controlplane.qd.procedures.snapshots.source import Source, is_replaced_data, snapshot_file
 from controlplane.recovery.backup_check import audit
 from controlplane.recovery.names import ArchivedLog, covered
-from controlplane.recovery.point_in_time import format_time, materialize
+from controlplane.recovery.point_in_time import format_time
 from controlplane.recovery.snapshot_file import verify as verify_file
 
 
@@ -29,11 +30,10 @@ from controlplane.recovery.snapshot_file import verify as verify_file
 async def verify(path: str, key_file: Path | None, cluster: str | None, output: str) -> None:
     """Verify a snapshot file completely: its checksum, its structure, and that its state can be loaded. For a folder or
     URL of backups, verify every snapshot and every log segment, and that the log has no gaps."""
-    if is_repository(path):
+    if is_repository(path) and not is_replaced_data(path):
         _verify_place(path, key_file, cluster, output)
         return
-    with scratch_folder() as scratch:
-        plain = materialize(path, key_file=key_file, scratch=scratch).path
+    async with snapshot_file(Source(path, key_file=key_file)) as plain:
         info, found = verify_file(plain)
     header = info.header
     if output == "json":

@@ -1,5 +1,5 @@
-"""Provides the snapshot for a command: from a file, encrypted or not, from a snapshot of etcd, or from backups at a
-given time or revision."""
+"""Provides the snapshot for a command: from a file, encrypted or not, from a snapshot of etcd, from the data that a
+restore has replaced, or from backups at a given time or revision. Every command reads its snapshot through it."""
 
 from __future__ import annotations
 
@@ -43,6 +43,15 @@ class Source:
         return shlex.join([self.url, *said])
 
 
+@dataclass(frozen=True, slots=True)
+class OpenedSnapshot:
+    """A plain snapshot file, which was made from the file or folder ``origin`` and the log entries after it."""
+
+    path: Path
+    origin: str
+    entries_replayed: int = 0
+
+
 def parse_time_ms(text: str) -> int:
     """Convert an ISO time to milliseconds since 1970. A time without a zone is local. Raises ConfigError."""
     # Python would read 12.30 as twelve hours and 0.3 seconds.
@@ -56,28 +65,30 @@ def parse_time_ms(text: str) -> int:
 
 @asynccontextmanager
 async def snapshot_file(source: Source, *, is_strict: bool = False) -> AsyncIterator[Path]:
-    """Yield the path of a plain snapshot file with the state. The file exists only inside the block. Notes about
-    damaged backups are printed. For ``is_strict``, see ``materialize``.
+    """Yield only the path of :func:`open_snapshot`."""
+    async with open_snapshot(source, is_strict=is_strict) as opened:
+        yield opened.path
+
+
+@asynccontextmanager
+async def open_snapshot(source: Source, *, is_strict: bool = False) -> AsyncIterator[OpenedSnapshot]:
+    """Yield a plain snapshot file with the state. The file exists only inside the block. Notes about damaged backups
+    are printed. For ``is_strict``, see ``materialize``.
 
     Raises:
         ConfigError, NotCoveredError, CorruptStateError, StorageError: see ``controlplane.recovery.point_in_time``.
     """
     if _is_plain(source):
-        yield Path(source.url)
+        yield OpenedSnapshot(Path(source.url), source.url)
         return
     from controlplane.recovery.bolt_file import is_bolt_file
-    from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
     from controlplane.recovery.point_in_time import materialize  # imports the clients of object stores
 
     with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
-        if is_bolt_file(Path(source.url)):
+        if is_bolt_file(Path(source.url)) or is_replaced_data(source.url):
             if source.to_revision is not None or source.to_time is not None:
-                raise ConfigError(f"{source.url} is a snapshot of etcd, so --to-revision and --to-time cannot be used")
-            converted = Path(scratch, "etcd.snap")
-            err.print(f"{source.url} is a snapshot of etcd: its keys and leases are used, but not its users and roles")
-            for warning in await asyncio.to_thread(convert_etcd_snapshot, Path(source.url), converted):
-                err.print(warning)
-            yield converted
+                raise ConfigError(f"{source.url} has only one state, so --to-revision and --to-time cannot be used")
+            yield OpenedSnapshot(await asyncio.to_thread(_convert, source.url, Path(scratch)), source.url)
             return
         found = await asyncio.to_thread(
             materialize,
@@ -91,7 +102,33 @@ async def snapshot_file(source: Source, *, is_strict: bool = False) -> AsyncIter
         )
         for note in found.notes:
             err.print(note)
-        yield found.path
+        yield OpenedSnapshot(found.path, found.snapshot, found.entries_replayed)
+
+
+def is_replaced_data(location: str) -> bool:
+    """Whether this is the folder in which a restore has kept the data directories that it replaced."""
+    folder = Path(location)
+    return folder.name.startswith("before-restore-") and any([*folder.glob("*/wal"), *folder.glob("*/member")])
+
+
+def _convert(location: str, scratch: Path) -> Path:
+    """Write a snapshot of etcd, or replaced data, to a plain snapshot file. Blocks."""
+    # These imports are slow.
+    from controlplane.qd.local_cluster.etcd_restore import save_kept_store
+    from controlplane.qd.local_cluster.replaced import save_kept_state
+    from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
+
+    path, converted = Path(location), scratch / "converted.qdsnap"
+    if any(path.glob("*/wal")):
+        save_kept_state(path, converted, err.print)
+        return converted
+    if path.is_dir():
+        path = scratch / "etcd.db"
+        save_kept_store(Path(location), path)
+    err.print(f"{location} is a snapshot of etcd: its keys and leases are used, but not its users and roles")
+    for warning in convert_etcd_snapshot(path, converted):
+        err.print(warning)
+    return converted
 
 
 def _is_plain(source: Source) -> bool:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
+from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.replaced import keep_data
+from controlplane.qd.local_cluster.restore import restore_replicas
 from tests.unit.qd.cli.commands import qd
+from tests.unit.recovery.test_etcd_snapshot import etcd_snapshot, service, stored
 
 
 def test_verify_says_what_is_in_a_file(snapshot_file: Path) -> None:
@@ -14,6 +20,21 @@ def test_verify_says_what_is_in_a_file(snapshot_file: Path) -> None:
     assert (facts["cluster:"], facts["keys:"], facts["revision:"]) == ("abc", "5", "6")
     assert facts["created:"] == "2023-11-14T22:13:20.000Z"
     assert result.stdout.endswith("\nOK\n")
+
+
+@pytest.mark.parametrize("kind", ["etcd", "replaced"])
+def test_every_command_reads_what_a_restore_reads(
+    cluster: LocalCluster, snapshot_file: Path, tmp_path: Path, kind: str
+) -> None:
+    source = str(etcd_snapshot(tmp_path, stored(service("web", "10.0.0.1"))))
+    if kind == "replaced":
+        restore_replicas(cluster, snapshot_file)
+        keep_data(cluster)
+        source = str(cluster.root / "before-restore-1")
+    for words in (("inspect", source), ("verify", source), ("export", source, "-")):
+        result = qd("snapshot", *words)
+        assert result.exit_code == 0, result.stderr
+    assert qd("diff", source, source).exit_code == 0
 
 
 def test_verify_refuses_damage(snapshot_file: Path) -> None:
