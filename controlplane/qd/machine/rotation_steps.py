@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -42,6 +43,7 @@ _FLAGS: Final = {
     "timeout_s": "--timeout",
     "pods_s": "--pod-wait",
     "force": "--force",
+    "without": "--without",
     "revoke_tokens": "--revoke-tokens",
 }
 _GOALS: Final = {
@@ -64,6 +66,8 @@ class RotationOptions:
     #: A pod gets the new file within a minute, and client-go reads it every five minutes.
     pods_s: float = 360.0
     force: bool = False
+    #: The machines that may be locked out, separated by commas. ``force`` allows that for all.
+    without: str = ""
     revoke_tokens: bool = False
 
     def changed(self) -> dict[str, Any]:
@@ -71,8 +75,15 @@ class RotationOptions:
         return {name: value for name, value in asdict(self).items() if value != getattr(RotationOptions(), name)}
 
     def command(self, qd: str) -> str:
-        flags = (_FLAGS[name] + ("" if value is True else f" {value:g}") for name, value in self.changed().items())
-        return " ".join([f"{qd} certs rotate", *flags])
+        words = []
+        for name, value in self.changed().items():
+            words.append(_FLAGS[name])
+            if value is not True:
+                words.append(value if isinstance(value, str) else f"{value:g}")
+        return f"{qd} certs rotate {shlex.join(words)}".rstrip()
+
+    def may_lock_out(self, names: Collection[str]) -> bool:
+        return self.force or set(names) <= set(self.without.split(","))
 
 
 class AuthorityRotation:
@@ -104,7 +115,7 @@ class AuthorityRotation:
         self._tls = Reloader(self._pki.admin)
         self._admin = ClusterAdmin(machine.replicas, self._tls, say, clock=clock)
         self._store = self._admin.store
-        #: The furthest step of each machine, and the machines for which ``--force`` no longer waits.
+        #: The furthest step of each machine, and the machines for which the command no longer waits.
         self._positions: dict[str, tuple[int, ...]] = {}
         self._left_out: set[str] = set()
 
@@ -141,8 +152,12 @@ class AuthorityRotation:
             self._say(f"with the options of the unfinished run, this is: {lock.record.command}")
 
     async def _replace(self, lock: MaintenanceLock) -> None:
-        if (obstacles := await self._survey(None, "")) and not self._options.force:
-            raise MaintenanceError(f"nothing was changed, because these machines cannot take part:{_listed(obstacles)}")
+        obstacles = await self._survey(None, "")
+        if not self._options.may_lock_out(obstacles):
+            raise MaintenanceError(
+                f"nothing was changed, because these machines cannot take part:{_listed(obstacles)}"
+                f"{self._advice(obstacles)}"
+            )
         await lock.step("revoke the join tokens")  # a token would get its holder a certificate of the new CA
         rotation, key = self._plan(sorted(one.name for one in await self._members()), lock.record.options)
         await revoke_tokens(self._admin)
@@ -193,9 +208,10 @@ class AuthorityRotation:
         deadline_s, said = self._clock.monotonic() + self._options.timeout_s, dict[str, str]()
         while behind := await self._survey(rotation, key):
             if self._clock.monotonic() >= deadline_s:
-                if not self._options.force:
+                if not self._options.may_lock_out(behind):
                     raise MaintenanceError(
                         f"the replacement is paused, and this command resumes it. It waits for:{_listed(behind)}"
+                        f"{self._advice(behind)}"
                     )
                 await self._leave_out(behind)
                 return
@@ -203,12 +219,16 @@ class AuthorityRotation:
                 self._say(f"waiting for {', '.join(sorted(said := behind))}")
             await self._clock.sleep(_POLL_S)
 
+    def _advice(self, behind: Collection[str]) -> str:
+        names = ",".join(sorted({*behind, *self._left_out}))
+        return f". `--without {names}` goes on without them, and locks them out"
+
     async def _leave_out(self, behind: Mapping[str, str]) -> None:
         self._left_out |= behind.keys()
         voters = {one.name for one in await self._members() if one.votes}
         if self._machine.name in behind or 2 * len(voters - self._left_out) <= len(voters):
             raise MaintenanceError(
-                f"even --force needs this machine and a majority of the replicas. It waits for:{_listed(behind)}"
+                f"the replacement needs this machine and a majority of the replicas. It waits for:{_listed(behind)}"
             )
         for line in await describe_volumes_on(self._admin.api, behind):
             self._say(f"locked out until it joins again: {line}")
@@ -254,4 +274,4 @@ def _obstacle(node: Node, *, is_first: bool) -> str:
 
 def _listed(reasons: Mapping[str, str]) -> str:
     lines = "".join(f"\n  {name}: {why}" for name, why in sorted(reasons.items()))
-    return f"{lines}\nStart, upgrade or remove them. --force goes on without them, and locks them out"
+    return f"{lines}\nStart, upgrade or remove them"

@@ -260,6 +260,15 @@ async def test_a_killed_operation_continues_at_once_on_its_own_machine(world, op
         assert not any("waiting for the maintenance lock" in line for line in again.admin.said)
 
 
+@pytest.mark.parametrize(("without", "is_refused"), [("", True), ("m3", True), ("m3,m4", False)])
+async def test_a_rotation_locks_out_only_the_machines_that_its_advice_names(world, monkeypatch, without, is_refused):
+    monkeypatch.setattr(AuthorityRotation, "_survey", AsyncMock(return_value={"m3": "a kubelet", "m4": "silent"}))
+    command = Command(world, rotation, "m1", options=RotationOptions(pods_s=1, without=without))
+    await world.run_until(command.task.done)
+    assert ("`--without m3,m4` goes on" in str(command.task.exception())) == is_refused
+    assert (command in world.effects) != is_refused
+
+
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize(
     ("operation", "name"),
