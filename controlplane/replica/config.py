@@ -306,6 +306,24 @@ _SHARED: Final = (
     "auto_compaction_mode",
     "auto_compaction_retention",
 )
+#: The beginnings of the other shared settings.
+_SHARED_GROUPS: Final = (
+    "accept_tokens",
+    "archive",
+    "audit_",
+    "cloud_config",
+    "encryption_provider_config",
+    "horizontal_pod_autoscaler_",
+    "insecure_without_tls",
+    "lost_encryption_keys",
+    "scheduler",
+)
+
+
+def is_shared_flag(flag: str) -> bool:
+    """Whether :meth:`ReplicaConfig.join_flags` passes the flag with this name to new replicas."""
+    name = flag.removeprefix("--").removeprefix("no-").replace("-", "_")
+    return name in _SHARED or name.startswith(_SHARED_GROUPS)
 
 
 def parse_initial_cluster(text: str) -> tuple[MemberConfig, ...]:

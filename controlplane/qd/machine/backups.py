@@ -19,7 +19,7 @@ import os
 import re
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
@@ -32,6 +32,7 @@ from controlplane.base.security.revocations import Revocations
 from controlplane.kube.backups import BackupSettings
 from controlplane.qd.machine.rotation import RETIRED_FILE
 from controlplane.qd.machine.settings import MachineSettings, backups_of, flag_value, pki_of
+from controlplane.qd.machine.shared_flags import shared_flags
 from controlplane.recovery import encryption
 from controlplane.recovery.config import BackupConfig, KeepRules, require_local
 from controlplane.recovery.names import AGE_SUFFIX, LOG, SegmentName, SnapshotName
@@ -124,17 +125,20 @@ class ClusterKeys:
     Attributes:
         options: the cluster's settings, as options of ``qd server``.
         files: the contents of the shared files in ``pki``, by name.
+        replica_flags: the flags that all replicas share. None: unknown, as in the backups of release 0.10.0.
     """
 
     options: Mapping[str, Any]
     files: Mapping[str, str]
+    replica_flags: tuple[str, ...] | None = None
 
     @classmethod
     def of(cls, machine: MachineSettings, folder: Path) -> Self:
         """Collect the settings and keys of a machine with a replica."""
         options = {"cluster_cidr": machine.cluster_cidr, "service_cidr": machine.service_cidr}
         paths = (pki_of(folder).folder / name for name in _PKI_FILES)
-        return cls(options | machine.cluster.encode(), {path.name: path.read_text() for path in paths if exists(path)})
+        files = {path.name: path.read_text() for path in paths if exists(path)}
+        return cls(options | machine.cluster.encode(), files, shared_flags(machine))
 
     @property
     def revocations(self) -> Revocations:
@@ -155,7 +159,10 @@ class ClusterKeys:
         return "".join(f"{text}\n" for text in texts if text)
 
     def encode(self) -> bytes:
-        return json.dumps({"version": _FORMAT, "options": self.options, "files": self.files}, indent=1).encode()
+        values = {"version": _FORMAT, "options": self.options, "files": self.files}
+        if self.replica_flags is not None:
+            values["replica_flags"] = self.replica_flags
+        return json.dumps(values, indent=1).encode()
 
     @classmethod
     def read(cls, path: Path, key_file: Path | None) -> Self:
@@ -179,7 +186,9 @@ class ClusterKeys:
             raw = json.loads(data)
             if raw["version"] > _FORMAT:
                 raise ConfigError(f"{where} has format version {raw['version']}; use the newer program that wrote it")
-            return cls(dict(raw["options"]), {n: str(raw["files"][n]) for n in _PKI_FILES if n in raw["files"]})
+            files = {name: str(raw["files"][name]) for name in _PKI_FILES if name in raw["files"]}
+            flags = tuple(map(str, raw["replica_flags"])) if "replica_flags" in raw else None
+            return cls(dict(raw["options"]), files, flags)
         except (ValueError, TypeError, KeyError) as error:
             raise ConfigError(f"{where} is damaged: {error!r}") from error
 
@@ -199,16 +208,25 @@ def save_keys(machine: MachineSettings, folder: Path) -> None:
         (folder / _OUTBOX / (KEYS_FILE + AGE_SUFFIX)).unlink(missing_ok=True)
 
 
-def save_keys_in(settings: BackupSettings, machine: MachineSettings, folder: Path) -> None:
+def save_keys_in(
+    settings: BackupSettings, machine: MachineSettings, folder: Path, *, keeps_flags: bool = False
+) -> None:
     """Write the keys of the cluster that the settings name into their place, unless they are unchanged. A machine
-    without the authority's key does not replace a copy that has it. Blocks."""
+    without the authority's key replaces only the flags. With ``keeps_flags``, the flags of another machine stay, so
+    that machines whose flags differ do not replace each other's again and again. Blocks."""
     place, keys = BackupPlace(settings), ClusterKeys.of(machine, folder)
     try:
         stored = place.cluster_keys()
     except CorruptStateError as error:
         log.warning("event=cluster_keys_replaced reason=%r", str(error))
         stored = None
-    if stored is None or (stored != keys.encode() and "ca.key" in keys.files and not _is_retired(keys, stored)):
+    if stored is not None:
+        earlier = ClusterKeys.decode(stored, settings.place)
+        if keeps_flags and earlier.replica_flags is not None:
+            keys = replace(keys, replica_flags=earlier.replica_flags)
+        if "ca.key" not in keys.files or _is_retired(keys, stored):
+            keys = replace(earlier, replica_flags=keys.replica_flags)
+    if stored != keys.encode():
         place.save_cluster_keys(keys.encode())
 
 

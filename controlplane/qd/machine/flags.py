@@ -7,12 +7,12 @@ only the saved one that sets the same thing.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from controlplane.base.errors import ConfigError
 
-__all__ = ["REPEATABLE", "merge_flags", "remove_flags"]
+__all__ = ["REPEATABLE", "merge_flags", "names_of", "only_flags", "remove_flags"]
 
 #: Each occurrence of these flags is a setting of its own, such as one label.
 REPEATABLE: Final = frozenset({"--label", "--taint", "--dial"})
@@ -36,6 +36,16 @@ def remove_flags(saved: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
     flags = _joined(saved)
     kept = [flag for flag in flags if not any(_setting(flag)[: len(name)] == name for name in named)]
     return tuple(saved if kept == flags else kept)
+
+
+def names_of(arguments: Sequence[str]) -> list[str]:
+    return [flag.partition("=")[0] for flag in _joined(arguments)]
+
+
+def only_flags(arguments: Sequence[str], is_wanted: Callable[[str], bool]) -> tuple[str, ...]:
+    """Return the last flag of each setting whose name is wanted."""
+    wanted = (flag for flag in _joined(arguments) if is_wanted(flag.partition("=")[0]))
+    return tuple({_setting(flag): flag for flag in wanted}.values())
 
 
 def _joined(arguments: Sequence[str]) -> list[str]:

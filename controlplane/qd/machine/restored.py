@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.presence import exists, is_dir
+from controlplane.base.formats.wording import some_of
 from controlplane.base.security.pki import write_private
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, ConflictError, GrpcClient, NotFoundError
 from controlplane.client.backup_objects import (
@@ -58,6 +59,7 @@ __all__ = ["VolumeRecovery", "finish_recovery", "plan_recovery"]
 
 _FILE: Final = "restore.json"
 _RETRY_S: Final = 1.0
+_NAMED_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,7 @@ def plan_recovery(
     for which, obj in contents.objects.items():
         by_kind[contents.info(which).kind].append(obj)
     nodes = {node.metadata.name: node.metadata.uid for node in by_kind["Node"]}
+    is_in_place = survivors is None
     if survivors is None:
         survivors = nodes.keys()
     if unknown := sorted(set(survivors) - nodes.keys()):
@@ -118,11 +121,12 @@ def plan_recovery(
         place_id = place_id or BackupStatus.of(stored.data).plan.place_id
     backups = [one for one in map(backup_in, by_kind["VolumeBackup"]) if one is not None and one.place_id == place_id]
     backups = complete_backups(one for one in backups if present is None or one.snapshot[:8] in present)
-    volumes = (read(one, PersistentVolume) for one in by_kind["PersistentVolume"])
-    chosen, lines = {}, []
-    for volume in sorted(
-        (one for one in volumes if one and is_local(one) and one.status.phase == "Bound"), key=claim_of
-    ):
+    volumes = [volume for one in by_kind["PersistentVolume"] if (volume := read(one, PersistentVolume))]
+    chosen = {}
+    lines = [] if is_in_place else _describe_uncovered(volumes, {name, *survivors})
+    if contents.unreadable:
+        lines.append(f"these objects cannot be read: {some_of(sorted(contents.unreadable), _NAMED_MAX)}")
+    for volume in sorted((one for one in volumes if is_local(one) and one.status.phase == "Bound"), key=claim_of):
         node, backup = node_of(volume), current_backup(volume, backups)
         if node in survivors or (node == name and is_dir(folder / "node" / "volumes" / handle_of(volume))):
             lines.append(f"volume {claim_of(volume)}: keeps its files on {node}")
@@ -149,6 +153,23 @@ def plan_recovery(
     if lost:
         lines.append(f"removing the lost nodes {', '.join(sorted(lost))}; volumes are restored where their pods start")
     return replace(recovery, nodes=lost, backups=chosen), lines
+
+
+def _describe_uncovered(volumes: Iterable[PersistentVolume], survivors: Collection[str]) -> list[str]:
+    """Name the volumes that had files on a lost machine, and that no restore order covers."""
+    lines = []
+    for volume in volumes:
+        source, phase = volume.spec.persistentVolumeSource, volume.status.phase
+        if is_local(volume) and phase == "Released" and node_of(volume) not in survivors:
+            why = "its claim was deleted"
+        elif phase in ("Bound", "Released") and (source.HasField("hostPath") or source.HasField("local")):
+            why = "backups do not cover a machine's own paths and devices"
+        else:
+            continue
+        lines.append(
+            f"! the files of volume {volume.metadata.name} ({claim_of(volume)}) are not restored, because {why}"
+        )
+    return lines
 
 
 async def finish_recovery(folder: Path, endpoint: str, say: Callable[[str], None], clock: Clock) -> None:

@@ -69,6 +69,7 @@ class ReplicaUpkeep:
         #: The movable addresses that this machine has published, and when it checks that again.
         self._published: MovableAddresses | None = None
         self._publish_s = 0.0
+        self._has_saved_flags = False
         self._revoked_ns = 0
         #: A revocation wakes the two steps that copy the list into the backups.
         self._revoked = asyncio.Event(), asyncio.Event()
@@ -168,7 +169,10 @@ class ReplicaUpkeep:
         settings = await read_settings(self._cluster.api)
         if settings is not None and settings.is_active_in(cluster_id := await self._cluster.cluster_id()):
             own = replace(settings, cluster_id=cluster_id)
-            await asyncio.to_thread(backups.save_keys_in, own, self._machine, self._folder)
+            await asyncio.to_thread(
+                backups.save_keys_in, own, self._machine, self._folder, keeps_flags=self._has_saved_flags
+            )
+            self._has_saved_flags = True
 
     async def renew_certificates(self) -> None:
         """Renew the certificates that are due. Without the authority's key, ask another machine."""

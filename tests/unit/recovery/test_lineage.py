@@ -127,6 +127,21 @@ async def test_the_keys_of_a_second_cluster_do_not_replace_those_of_the_first(pl
     assert "its certificates stay valid" in capsys.readouterr().err
 
 
+def test_the_location_has_the_flags_of_the_machine_that_started_last(place):
+    settings, folder = replace(place.settings, cluster_id=f"{SECOND:016x}"), place.folder / "other"
+
+    def save(flag, **options):
+        save_keys_in(settings, replace(OTHER, replica_args=(flag,)), folder, **options)
+        return ClusterKeys.decode(BackupPlace(settings).cluster_keys(), "")
+
+    assert save("--heartbeat-ms=60", keeps_flags=True).replica_flags == ("--heartbeat-ms=60",)
+    assert save("--heartbeat-ms=70", keeps_flags=True).replica_flags == ("--heartbeat-ms=60",)
+    (folder / "pki/ca.key").unlink()
+    saved = save("--heartbeat-ms=80")
+    assert saved.replica_flags == ("--heartbeat-ms=80",)
+    assert "ca.key" in saved.files
+
+
 async def test_the_authority_of_another_cluster_is_not_restored(place, capsys):
     """Regression: the restore took the authority that a second cluster had saved, and called the certificates valid."""
     other = ClusterKeys.of(OTHER, place.folder / "other")

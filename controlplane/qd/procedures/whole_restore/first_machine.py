@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -19,11 +19,13 @@ from controlplane.kube.backups import BackupSettings, moment_text
 from controlplane.qd.cli_common.common import err
 from controlplane.qd.machine.admin import login_name
 from controlplane.qd.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
+from controlplane.qd.machine.flags import merge_flags, names_of, remove_flags
 from controlplane.qd.machine.founding import choose_settings, restore
 from controlplane.qd.machine.requirements import HostFacts
 from controlplane.qd.machine.restored import VolumeRecovery, plan_recovery
 from controlplane.qd.machine.saved_keys import KeyEvidence, choose_keys, keys_of_successor, newest_keys
 from controlplane.qd.machine.settings import MachineSettings, pki_of
+from controlplane.qd.machine.shared_flags import restorable_flags
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import save_grants
 from controlplane.qd.procedures.backups.location import given_secret, warn_about_token
@@ -96,11 +98,15 @@ async def restore_cluster(
             place = BackupPlace(replace(settings, cluster_id=recovery.predecessor)) if settings else None
             keys, certificates = await asyncio.to_thread(_find_keys, source, place, keys_file, snapshot, options)
             own_authority = keys.files.get("ca.crt", "")
+            flags = keys.replica_flags
             newest = await asyncio.to_thread(newest_installation, source)
             if place is not None:
                 if newest is not None and newest.cluster_id != header.cluster_id:
                     theirs = await asyncio.to_thread(place.cluster_keys, f"{newest.cluster_id:016x}")
-                    keys = keys_of_successor(keys, ClusterKeys.decode(theirs, source.url)) if theirs else keys
+                    if theirs:
+                        successor = ClusterKeys.decode(theirs, source.url)
+                        keys = keys_of_successor(keys, successor)
+                        flags = successor.replica_flags
                 keys = newest_keys(
                     keys,
                     (ClusterKeys.decode(one, source.url) for one in await asyncio.to_thread(place.all_cluster_keys)),
@@ -109,6 +115,8 @@ async def restore_cluster(
                 certificates = "its CA was replaced after that state, and only certificates of the newest CA are valid"
             if new_authority:
                 keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
+            if in_place is None:
+                options = _with_saved_flags(options, flags, folder, on_missing)
             machine = in_place or choose_settings({**keys.options, **options}, HostFacts.inspect())
             encryption = machine.replica_flag("--encryption-provider-config")
             choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
@@ -139,6 +147,11 @@ async def restore_cluster(
         err.print(f"the restore {line}")
     if planned is not None and planned.backups and machine.node and not Restic.is_installed():
         lines.append(f"! the volumes wait, because {INSTALL_HINT}")
+    if planned is not None and planned.backups and settings is None:
+        lines.append(
+            "the files of these volumes are not back yet: they need their backup location, which this restore has not "
+            "read. See `qd backup status`"
+        )
     for line in lines:
         err.print(line)
         if line.startswith("!"):
@@ -154,6 +167,28 @@ async def restore_cluster(
     return machine
 
 
+def _with_saved_flags(
+    options: dict[str, Any], saved: Sequence[str] | None, folder: Path, on_missing: Callable[[str], None]
+) -> dict[str, Any]:
+    """Add the old replicas' flags to the owner's options. This prints at once, because a missing file of encryption
+    keys can end the restore."""
+    if saved is None:
+        err.print(
+            "these backups do not have the replicas' flags, such as those of the audit log and the quota, so only "
+            "the flags of --replica-arg apply"
+        )
+        return options
+    given = options.get("replica_args", ())
+    flags, lines = restorable_flags(remove_flags(saved, options.get("remove_replica_args", ())), given, folder)
+    for line in lines:
+        err.print(line)
+        on_missing(line)
+    if not flags:
+        return options
+    err.print(f"the replica gets its earlier flags again: {', '.join(names_of(flags))}")
+    return options | {"replica_args": merge_flags(flags, given)}
+
+
 def _find_keys(
     source: Source, place: BackupPlace | None, keys_file: Path | None, snapshot: Path, options: Mapping[str, Any]
 ) -> tuple[ClusterKeys, str]:
@@ -167,7 +202,7 @@ def _find_keys(
             return keys, _VALID_CERTIFICATES
         # The authority's key may have left the machines since release 0.5.0 saved it.
         same = (one for one in _shared_keys(source, place) if one.files.get("ca.crt") == keys.files.get("ca.crt"))
-        keys = ClusterKeys(keys.options, {**next(same, keys).files, **keys.files})
+        keys = replace(keys, files={**next(same, keys).files, **keys.files})
     else:
         keys = choose_keys(_shared_keys(source, place), evidence, options, source.url)
     if "ca.key" not in keys.files or evidence.contradicts_authority(keys):

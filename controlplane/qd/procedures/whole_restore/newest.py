@@ -59,11 +59,16 @@ def settle_installation(
     the command. Raises ConfigError if the encryption keys do not open the snapshot."""
     state = load(read_snapshot_file(snapshot)[1])
     choices.check_readable(state.keyspace)
-    kept, differences = Installation.of(state).without(API_ADDRESS, ADDRESSES), list[str]()
+    saved = Installation.of(state)
+    kept, differences = saved.without(API_ADDRESS, ADDRESSES), list[str]()
     if newest is not None:
         kept, differences = choices.decide(newest.without(API_ADDRESS, ADDRESSES), kept, has_machines=False)
     elif choices.allow_unreadable:
         kept = allowing_unreadable(kept)
+    if (newest or saved).only(API_ADDRESS, ADDRESSES):
+        differences.append(
+            "drops the addresses of `qd address api` and `qd address add`, because the old cluster may still use them"
+        )
     encryption = read_encryption(choices.encryption_config)
     settings = InstallationObjects(kept.keys, encryption).shown_backup_settings()
     if named is None and settings is not None and settings.enabled:

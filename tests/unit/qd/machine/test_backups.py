@@ -12,6 +12,7 @@ import pytest
 from controlplane.__main__ import main as replica
 from controlplane.base.errors import ConfigError
 from controlplane.client.backup_objects import VOLUME_BACKUPS, backup_object
+from controlplane.controllers.autoscaler_settings import AutoscalerSettings
 from controlplane.kube.backups import NAME, NAMESPACE, VolumeBackup
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
@@ -20,15 +21,18 @@ from controlplane.local.pki import Pki
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume
 from controlplane.qd.machine import backups
 from controlplane.qd.machine.cluster_settings import ClusterSettings
+from controlplane.qd.machine.flags import names_of
 from controlplane.qd.machine.restored import VolumeRecovery, plan_recovery
 from controlplane.qd.machine.running import replica_argv
 from controlplane.qd.machine.settings import MachineSettings, backups_of, pki_of
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.first_machine import restore_cluster
+from controlplane.recovery.config import BackupConfig
 from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.point_in_time import materialize
 from controlplane.recovery.repository import Repository
 from controlplane.recovery.resources import Contents, ObjectId
+from controlplane.replica.config import AuditConfig, ReplicaConfig, is_shared_flag
 from controlplane.transport.tls import TlsFiles
 from tests.unit.qd.cli.commands import qd
 from tests.unit.recovery.support import Life
@@ -157,6 +161,59 @@ def test_a_restore_skips_the_backups_of_a_volume_that_have_expired_since(
     monkeypatch.setattr("controlplane.recovery.resources.contents_of", lambda *_: contents)
     planned, _ = plan_recovery(Path("snapshot"), Path("n1"), OLD, (), VolumeRecovery(), present)
     assert planned == VolumeRecovery(backups={"v": chosen})
+
+
+@pytest.mark.usefixtures("state")
+@pytest.mark.parametrize("has_policy", [True, False])
+async def test_a_restore_applies_the_shared_flags_or_names_those_that_it_cannot(
+    old: Path, tmp_path: Path, has_policy: bool
+) -> None:
+    policy = tmp_path / "policy.yaml"
+    if has_policy:
+        policy.touch()
+    joined = ("--audit-policy-file", str(policy), "--audit-log-path", "-", "--heartbeat-ms", "60", "--no-scheduler")
+    own = (
+        "--quota-backend-bytes=-1",
+        "--listen-peer=10.0.0.1:1",
+        "--snapshot-entries=200",
+        "--archive=s3://a:secret@b",
+    )
+    backups.save_keys(replace(OLD, cluster_flags=joined, replica_args=own), old)
+    options = {**NEW, "replica_args": ("--heartbeat-ms=70",), "remove_replica_args": ("--snapshot-entries",)}
+    missing: list[str] = []
+    source = Source(str(backups_of(old)))
+    machine = await restore_cluster(
+        source, None, options, tmp_path / "n1", new_authority=False, on_missing=missing.append
+    )
+    changed = {
+        name: value for name, value in flags(machine).items() if value != flags(replace(machine, replica_args=()))[name]
+    }
+    audit = {"audit_policy_file": policy, "audit_log_path": "-"} if has_policy else {}
+    assert changed == {"quota_backend_bytes": -1, "heartbeat_ms": 70, "scheduler": False, **audit}
+    said = " ".join(missing)
+    assert "without --archive," in said
+    assert "secret" not in said
+    assert (f"without --audit-policy-file, --audit-log-path, because {policy} is missing" in said) != has_policy
+
+
+@pytest.mark.usefixtures("state")
+async def test_a_restore_says_that_backups_of_an_earlier_release_have_no_flags(
+    old: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = backups_of(old) / backups.KEYS_FILE
+    path.write_bytes(replace(backups.ClusterKeys.read(path, None), replica_flags=None).encode())
+    await restore_cluster(Source(str(backups_of(old))), None, NEW, tmp_path / "n1", new_authority=False)
+    assert "do not have the replicas' flags" in capsys.readouterr().err
+
+
+def test_the_backups_keep_every_flag_that_a_new_replica_gets(tmp_path: Path) -> None:
+    config = ReplicaConfig(
+        "r1", tmp_path, (), heartbeat_ms=60, scheduler=False, accept_tokens=True, insecure_without_tls=True,
+        encryption_provider_config=tmp_path, lost_encryption_keys=("a:b",), audit=AuditConfig(tmp_path, "-"),
+        cloud_provider="local", cloud_config=tmp_path, pod_autoscaler=AutoscalerSettings(tolerance=0.5),
+        backup=BackupConfig("a", recipients=tmp_path, is_shared=False),
+    )  # fmt: skip
+    assert all(map(is_shared_flag, names_of(config.join_flags())))
 
 
 def test_a_restore_never_replaces_a_machine(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
