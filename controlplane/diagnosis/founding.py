@@ -17,8 +17,8 @@ def of_refused_nodes(names: Iterable[str]) -> Iterator[ClusterFinding]:
             "node_of_other_cluster",
             "it has pods or volumes of another cluster, so it keeps them, and does not obey this one",
             "If this cluster has replaced one whose data was lost, restore that one's backups with `qd snapshot "
-            "restore LOCATION --force`. To give the node to this cluster instead, which ends its pods, delete "
-            f"the file '{LINEAGE_FILE}' in its agent's state directory",
+            "restore LOCATION --allow-other-cluster`. To give the node to this cluster instead, which ends its pods, "
+            f"delete the file '{LINEAGE_FILE}' in its agent's state directory",
             about=f"Node {name}",
             critical=True,
             kind="Node",

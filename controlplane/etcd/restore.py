@@ -106,7 +106,7 @@ class LiveRestore:
             raise StatusError(
                 Code.FAILED_PRECONDITION,
                 f"the file belongs to cluster {theirs:x}, and this is cluster {status.cluster_id:x}; to restore it "
-                "nevertheless, use --force",
+                "nevertheless, add --allow-other-cluster",
             )
         query = RestoreQuery(total_bytes=begin.total_bytes, state_bytes=state_bytes, samples=samples)
         names = [member.name for member in status.members if member.name]

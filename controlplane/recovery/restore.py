@@ -44,6 +44,7 @@ from controlplane.raft.snapshots import SnapshotInfo, read_snapshot_file, seed_d
 from controlplane.raft.types import Member
 from controlplane.recovery.download import download_installation
 from controlplane.recovery.installation import Installation, count_restore, with_installation
+from controlplane.recovery.object_store import check_cluster
 from controlplane.store.auth import Auth
 from controlplane.store.key_classes import BACKUP_SETTINGS
 from controlplane.store.keyspace import Keyspace
@@ -119,12 +120,16 @@ class RestoreChoices:
         allow_unreadable: go on although the encryption keys do not open all objects.
         encryption_config: the replicas' file of keys. With it, encrypted settings can be compared and taken.
         location: the backup location that the owner has named as the source; see ``succession``.
+        allow_other_cluster, allow_auth_change, allow_unsettled_volumes: each waives one check.
     """
 
     with_settings: bool = False
     allow_unreadable: bool = False
     encryption_config: Path | None = None
     location: BackupSettings | None = None
+    allow_other_cluster: bool = False
+    allow_auth_change: bool = False
+    allow_unsettled_volumes: bool = False
 
     def decide(
         self, present: Installation, saved: Installation, *, has_machines: bool = True
@@ -147,7 +152,8 @@ class RestoreChoices:
     def undo_options(self) -> list[str]:
         """Return the options with which another restore takes back the settings too."""
         keys = [f"--encryption-provider-config={self.encryption_config}"] if self.encryption_config else []
-        return ["--with-settings", *keys] if self.with_settings else []
+        auth = ["--allow-auth-change"] if self.allow_auth_change else []
+        return ["--with-settings", *keys, *auth] if self.with_settings else []
 
     def check_readable(self, keyspace: Keyspace) -> None:
         """Raise ConfigError unless ``encryption_config`` opens the objects."""
@@ -233,7 +239,6 @@ async def restore_live(
     endpoints: Sequence[str],
     *,
     credentials: Credentials | None,
-    force: bool = False,
     say: Callable[[int, int], None] = lambda sent, total: None,
     clock: Clock | None = None,
     rand: Rand | None = None,
@@ -250,8 +255,10 @@ async def restore_live(
         ConfigError: the choices cannot be followed. The state is unchanged.
     """
     async with _clients(endpoints, credentials) as clients:
-        restore = _Restore(plan, clients, clock or SystemClock(), rand or SystemRand(), force=force, say=say)
-        return await restore.run(choices or RestoreChoices())
+        restore = _Restore(
+            plan, clients, clock or SystemClock(), rand or SystemRand(), choices or RestoreChoices(), say
+        )
+        return await restore.run()
 
 
 async def preview_live(
@@ -259,14 +266,13 @@ async def preview_live(
     endpoints: Sequence[str],
     *,
     credentials: Credentials | None,
-    force: bool,
     choices: RestoreChoices,
 ) -> list[str]:
     """Run the checks of :func:`restore_live`, and describe the differences of the installation. Changes nothing."""
     async with _clients(endpoints, credentials) as clients:
-        restore = _Restore(plan, clients, SystemClock(), SystemRand(), force=force, say=lambda *_: None)
-        warnings = await restore.check(choices)
-        return [*choices.decide(await restore.present(), plan.saved)[1], *warnings]
+        restore = _Restore(plan, clients, SystemClock(), SystemRand(), choices, lambda *_: None)
+        warnings = await restore.check()
+        return [*restore.decide(await restore.present())[1], *warnings]
 
 
 @asynccontextmanager
@@ -286,13 +292,12 @@ class _Restore:
         clients: Sequence[OperatorClient],
         clock: Clock,
         rand: Rand,
-        *,
-        force: bool,
+        choices: RestoreChoices,
         say: Callable[[int, int], None],
     ) -> None:
         self._plan = plan
         self._clients = list(clients)
-        self._force = force
+        self._choices = choices
         self._say = say
         self._rand = rand
         self._id = rand.token(16)
@@ -301,11 +306,24 @@ class _Restore:
     async def present(self) -> Installation:
         return await self._step(download_installation)
 
-    async def check(self, choices: RestoreChoices) -> list[str]:
+    def decide(self, present: Installation) -> tuple[Installation, list[str]]:
+        """Like ``RestoreChoices.decide``, with the two checks that the replicas can only waive together."""
+        choices = self._choices
+        if choices.allow_auth_change:  # the replicas then do not compare the clusters
+            check_cluster(self._plan.info.header.cluster_id, present.cluster_id, force=choices.allow_other_cluster)
+        kept, settings = choices.decide(present, self._plan.saved)
+        if kept.auth.enabled != present.auth.enabled and not choices.allow_auth_change:
+            raise ConfigError(
+                "nothing was changed, because the restore would turn the authentication of the etcd API "
+                f"{'on' if kept.auth.enabled else 'off'}; to restore it nevertheless, add --allow-auth-change"
+            )
+        return kept, settings
+
+    async def check(self) -> list[str]:
         """Ask the replicas whether they can restore the state. Return a warning if they are all too old to say."""
         from controlplane.recovery.readability import samples_of  # a slow import
 
-        keyspace = self._plan.state.keyspace
+        choices, keyspace = self._choices, self._plan.state.keyspace
         samples = [] if choices.allow_unreadable else await asyncio.to_thread(samples_of, keyspace)
         request = operator_pb2.RestoreRequest(id=self._id, check=self._beginning())
         request.check.samples.extend(one.SerializeToString() for one in samples)
@@ -328,11 +346,11 @@ class _Restore:
             return [_UNCHECKED]
         return []
 
-    async def _stage(self, choices: RestoreChoices) -> list[str]:
+    async def _stage(self) -> list[str]:
         """Send the state with the present installation, until that installation is still the present one at the end."""
         present = await self.present()
         for _ in range(_ATTEMPTS):
-            kept, settings = choices.decide(present, self._plan.saved)
+            kept, settings = self.decide(present)
             self._plan, self._id = await asyncio.to_thread(self._plan.keeping, kept), self._rand.token(16)
             begun = await self._step(self._begin)
             try:
@@ -351,9 +369,9 @@ class _Restore:
             "attempts. Try again when they have settled",
         )
 
-    async def run(self, choices: RestoreChoices) -> LiveRestored:
-        await self.check(choices)
-        settings = await self._stage(choices)
+    async def run(self) -> LiveRestored:
+        await self.check()
+        settings = await self._stage()
         began_s = self._clock.monotonic()
         commit = operator_pb2.RestoreRequest(id=self._id, commit=operator_pb2.RestoreCommit(digest=self._plan.digest))
         done = await self._step(lambda client: client.restore(commit, timeout_ms=_STEP_TIMEOUT_MS))
@@ -373,7 +391,7 @@ class _Restore:
             file_sha256=bytes.fromhex(plan.info.sha256),
             total_bytes=plan.total_bytes,
             state_bytes=plan.state_bytes,
-            force=self._force,
+            force=self._choices.allow_other_cluster or self._choices.allow_auth_change,
         )
 
     def _begin(self, client: OperatorClient) -> Awaitable[operator_pb2.RestoreResponse]:

@@ -259,7 +259,7 @@ def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
         (damaged, "damaged.qdsnap is damaged or incomplete: its checksum does not match"),
         (newer, "newer.qdsnap has format 2, this version reads"),
         (older, "older.qdsnap has format 0, this version reads"),
-        (foreign, " belongs to cluster c0ffee, and this is cluster [0-9a-f]+; .*--force"),
+        (foreign, " belongs to cluster c0ffee, and this is cluster [0-9a-f]+; .*nevertheless"),
         (qd.folder / "missing.qdsnap", "missing.qdsnap: no such file or folder"),
         (qd.root / "cluster.json", "cluster.json is not a Quarterdeck snapshot"),
     )
@@ -293,6 +293,6 @@ def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
     qd.wait_healthy()
     assert found(qd, "stays") == "new"
 
-    done = qd.ok("snapshot", "restore", str(foreign), "--yes", "--force")
+    done = qd.ok("snapshot", "restore", str(foreign), "--yes", "--allow-other-cluster")
     assert "on r1, r2, r3" in done.stderr
     assert found(qd, "stays") == "old"

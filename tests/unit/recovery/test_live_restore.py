@@ -20,13 +20,20 @@ from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.restore import LiveRestore
 from controlplane.pb.etcd.auth_pb2 import Permission
-from controlplane.pb.etcd.rpc_pb2 import AuthRoleAddRequest, AuthRoleGrantPermissionRequest, PutRequest, RangeRequest
-from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Proposal
+from controlplane.pb.etcd.rpc_pb2 import (
+    AuthRoleAddRequest,
+    AuthRoleGrantPermissionRequest,
+    AuthUserAddRequest,
+    AuthUserGrantRoleRequest,
+    PutRequest,
+    RangeRequest,
+)
+from controlplane.pb.quarterdeck.internal.v1.command_pb2 import AuthEnable, Command, Proposal
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc
 from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.recovery import restore
-from controlplane.recovery.restore import plan_of, restore_live
+from controlplane.recovery.restore import RestoreChoices, plan_of, restore_live
 from controlplane.store import snapshot
 from controlplane.store.restores import RESTORES_KEY
 from controlplane.store.store import Store
@@ -258,12 +265,36 @@ async def test_another_clusters_file_is_refused_and_nothing_changes(cluster: Clu
     cluster.cluster_id += 1
     plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
     await changed(cluster)
-    with pytest.raises(ApiError, match="--force"):
+    with pytest.raises(ApiError, match="add --allow-other-cluster"):
         await restore_live(plan, cluster.endpoints, credentials=None)
+    with pytest.raises(ConfigError, match="belongs to cluster"):
+        await restore_live(plan, cluster.endpoints, credentials=None, choices=RestoreChoices(allow_auth_change=True))
     assert cluster.values(0)[b"k00"] == b"changed"
     assert cluster.stores[0].restoring is None
-    await restore_live(plan, cluster.endpoints, credentials=None, force=True)
+    await restore_live(plan, cluster.endpoints, credentials=None, choices=RestoreChoices(allow_other_cluster=True))
     assert cluster.values(0)[b"k00"] == b"saved"
+
+
+async def test_allowing_another_clusters_file_does_not_allow_a_change_of_authentication(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    store = Store()
+    commands = (
+        Command(auth_user_add=AuthUserAddRequest(name="root", options={"no_password": True})),
+        Command(auth_user_grant_role=AuthUserGrantRoleRequest(user="root", role="root")),
+        Command(auth_enable=AuthEnable(token_key=b"key")),
+    )
+    store.apply(1, 1, [Proposal(payload=one.SerializeToString()) for one in commands])
+    path = tmp_path / "a.qdsnap"
+    header = SnapshotHeader(cluster_id=cluster.cluster_id + 1, index=1, term=1, revision=store.revision)
+    path.write_bytes(b"".join(encode_snapshot_file(header, store.snapshot())))
+    choices = RestoreChoices(allow_other_cluster=True, allow_unsettled_volumes=True)
+    with pytest.raises(ConfigError, match=r"etcd API on;.* add --allow-auth-change$"):
+        await restore_live(plan_of(path), cluster.endpoints, credentials=None, choices=choices)
+    assert not cluster.stores[0].auth.enabled
+    choices = RestoreChoices(allow_other_cluster=True, allow_auth_change=True)
+    await restore_live(plan_of(path), cluster.endpoints, credentials=None, choices=choices)
+    assert cluster.stores[0].auth.enabled
 
 
 async def test_one_that_is_interrupted_leaves_no_stage(cluster: Cluster, tmp_path: Path) -> None:

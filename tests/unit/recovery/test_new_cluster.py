@@ -228,7 +228,7 @@ def test_another_clusters_file_needs_force_and_a_full_disk_is_seen_before_anythi
     kept.parent.mkdir()
     kept.write_text("x")
     token = cluster.spec.token
-    with pytest.raises(ConfigError, match="--force"):
+    with pytest.raises(ConfigError, match="belongs to cluster"):
         restore_replicas(cluster, file, force=False)
     with monkeypatch.context() as full:
         full.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0))

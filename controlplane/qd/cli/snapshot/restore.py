@@ -33,11 +33,14 @@ from controlplane.qd.procedures.whole_restore.target import local_cluster_for, r
 )
 @click.option("--object", "objects", multiple=True, metavar="KIND/NAME", help="Restore only this object; repeatable.")
 @click.option("--no-undo", is_flag=True, help="Do not save the present state of a running cluster first.")
+@click.option("--allow-other-cluster", is_flag=True, help="Go on although the snapshot belongs to another cluster.")
+@click.option("--allow-auth-change", is_flag=True, help="Go on although the etcd API's authentication turns on or off.")
 @click.option(
-    "--force",
+    "--allow-unsettled-volumes",
     is_flag=True,
-    help="Also restore another cluster's snapshot, one that turns authentication on or off, or while volumes move.",
+    help="Go on although volumes move, or the backup location is unreachable.",
 )
+@click.option("--force", is_flag=True, help="Waive all three checks: of the cluster, of authentication and of volumes.")
 @click.option("--name", help="Name of a member: write the data directory for this member only.")
 @click.option(
     "--data-dir",
@@ -65,6 +68,9 @@ async def restore(
     dry_run: bool,
     yes: bool,
     no_undo: bool,
+    allow_other_cluster: bool,
+    allow_auth_change: bool,
+    allow_unsettled_volumes: bool,
     force: bool,
     name: str | None,
     data_dir: Path | None,
@@ -77,8 +83,8 @@ async def restore(
     In a running cluster, all control-plane replicas replace their state at the same log entry. Clients stay connected,
     watchers must list again, leases whose keys have changed are not renewed, and pods that are in the snapshot continue
     to run. The present state is saved first, and the command prints how to return to it. The restore is refused, and
-    changes nothing, if the file is damaged, if it belongs to another cluster (--force), or if a replica lacks space or
-    the encryption keys.
+    changes nothing, if the file is damaged, if it belongs to another cluster, or if a replica lacks space or the
+    encryption keys.
 
     The cluster's configuration stays as it is now: the settings of backups, addresses, nodes, keys and revocations. The
     command prints where the snapshot differs. If SOURCE is a location of `qd backup enable`, a cluster without backups
@@ -100,13 +106,19 @@ async def restore(
         raise ConfigError("--with-settings and --allow-unreadable cannot be used with --namespace, --object or --name")
     from controlplane.recovery.restore import RestoreChoices  # a slow import
 
-    choices = RestoreChoices(with_settings, allow_unreadable, encryption_provider_config)
+    choices = RestoreChoices(
+        with_settings,
+        allow_unreadable,
+        encryption_provider_config,
+        allow_other_cluster=allow_other_cluster or force,
+        allow_auth_change=allow_auth_change or force,
+        allow_unsettled_volumes=allow_unsettled_volumes or force,
+    )
     is_whole = not (namespace or objects or name or to_time) and to_revision is None
     if is_whole and (local := local_cluster_for(settings_of(context), Path(source))):
         await restore_local(
-            local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run, choices=choices,
-            old_access=old_access,
-        )  # fmt: skip
+            local, Path(source), said=source, yes=yes, dry_run=dry_run, choices=choices, old_access=old_access
+        )
         return
     chosen = Source(source, to_revision, to_time, key_file, cluster)
     async with snapshot_file(chosen, is_strict=True) as path:
@@ -128,7 +140,7 @@ async def restore(
         if name is None:
             await restore_all(
                 settings_of(context), path, chosen, choices, command=command_line(context), dry_run=dry_run, yes=yes,
-                no_undo=no_undo, force=force, old_access=old_access,
+                no_undo=no_undo, old_access=old_access,
             )  # fmt: skip
             return
         if data_dir is None or initial_cluster is None or cluster_token is None:

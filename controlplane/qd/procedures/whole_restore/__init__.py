@@ -6,5 +6,6 @@
 - ``first_machine``: an empty machine, for ``qd server --restore``. ``newest`` finds its installation.
 
 ``target`` chooses between the first two, and ``differences`` prints where the snapshot's settings differ.
+``missing`` says what a snapshot does not bring back.
 ``controlplane.recovery.restore`` loads the state.
 """

@@ -41,7 +41,7 @@ _START_S: Final = 60.0
 
 
 async def restore_local(
-    cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool, dry_run: bool, choices: RestoreChoices,
+    cluster: LocalCluster, path: Path, *, said: str, yes: bool, dry_run: bool, choices: RestoreChoices,
     old_access: OldAccess | None,
 ) -> None:  # fmt: skip
     """Restore a local cluster, for ``qd snapshot restore`` if no replica is running.
@@ -50,10 +50,13 @@ async def restore_local(
     cluster.refuse_if_moved("a restore")
     if cluster.spec.store and not (await asyncio.to_thread(path.is_dir) or is_bolt_file(path)):
         raise ConfigError(f"etcd cannot read {said}: restore it into a cluster with the built-in store, and move that")
+    force = choices.allow_other_cluster
     if not force and await asyncio.to_thread(path.is_dir):
         # Each restore changes the cluster id, so only the location shows to which cluster the data belongs.
         if not (await asyncio.to_thread(path.resolve)).parent.samefile(cluster.root):
-            raise ConfigError(f"{said} is not in {cluster.root}; to restore another cluster's data, add --force")
+            raise ConfigError(
+                f"{said} is not in {cluster.root}; to restore another cluster's data, add --allow-other-cluster"
+            )
         force = True
     from controlplane.qd.procedures.whole_restore.local_settings import LocalSettings  # a slow import
 
@@ -148,4 +151,6 @@ async def _restore(cluster: LocalCluster, path: Path, settings: LocalSettings, *
         f"restored {restored.keys} keys; recovery point: {point}; serving at revision {restored.revision} after "
         f"{time.monotonic() - began:.2f} s; state hash {restored.state_hash}"
     )
+    for line in settings.missing:
+        err.print(line)
     fail_unless_granted(failed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import tempfile
 from contextlib import suppress
 from dataclasses import replace
@@ -12,7 +13,8 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import read_settings, write_settings
-from controlplane.kube.backups import BackupSettings
+from controlplane.kube.backups import BackupSettings, handle_of, node_of
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.qd.cli_common.common import Client, err
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.installation import stopped_installation
@@ -22,6 +24,7 @@ from controlplane.qd.old_access.grants import Grant
 from controlplane.qd.procedures.backups.location import resume_backups
 from controlplane.qd.procedures.old_access import decide_for_snapshot, local_encryption
 from controlplane.qd.procedures.whole_restore.differences import print_settings
+from controlplane.qd.procedures.whole_restore.missing import describe_missing
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.carry_over import for_new_cluster
 from controlplane.recovery.download import download_installation
@@ -41,6 +44,7 @@ class LocalSettings:
     Attributes:
         kept: the installation after the restore. None: the present one is lost, so the snapshot's returns.
         differences: the lines that :meth:`compare` has printed.
+        missing: the lines about what the compared snapshot does not bring back.
         grants: what the owner has chosen to grant, once :meth:`compare` has read a snapshot.
     """
 
@@ -56,6 +60,7 @@ class LocalSettings:
         self.grants: list[Grant] | None = None
         self.kept: Installation | None = None
         self.differences: list[str] = []
+        self.missing: list[str] = []
 
     async def compare(self, snapshot: Path) -> None:
         """Check the encryption keys, decide about the installation, and print the differences that are new."""
@@ -73,6 +78,7 @@ class LocalSettings:
     async def _compare(self, snapshot: Path) -> None:
         state = await asyncio.to_thread(lambda: load(read_snapshot_file(snapshot)[1]))
         self._choices.check_readable(state.keyspace)
+        self.missing = await asyncio.to_thread(describe_missing, snapshot, self._choices, self._has_files)
         if self.grants is None:
             self.grants = await decide_for_snapshot(
                 snapshot,
@@ -93,6 +99,9 @@ class LocalSettings:
             for_new_cluster(kept, read_encryption(self._choices.encryption_config)),
             differences,
         )
+
+    def _has_files(self, volume: PersistentVolume) -> bool:
+        return os.path.isdir(self._cluster.node_dir(node_of(volume)) / "volumes" / handle_of(volume))
 
     async def _present(self) -> Installation | None:
         cluster = self._cluster

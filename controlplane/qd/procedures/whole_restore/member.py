@@ -14,6 +14,7 @@ from controlplane.qd.cli_common.options import may_proceed
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.backups.location import say_backups_are_off
 from controlplane.qd.procedures.old_access import decide_for_snapshot
+from controlplane.qd.procedures.whole_restore.missing import NO_FLAGS, describe_missing
 from controlplane.recovery.restore import RestoreChoices, plan_of, prepare_new_cluster, restore_member
 from controlplane.recovery.succession import note_location
 from controlplane.replica.config import parse_initial_cluster
@@ -39,6 +40,8 @@ async def restore_one_member(
         _check_seed(path, name, data_dir, initial_cluster, cluster_token)
     if may_proceed(f"write the data of member {name} to {data_dir}", dry_run=dry_run, yes=True):
         _seed(path, name, data_dir, initial_cluster, cluster_token, choices.location)
+        for line in dict.fromkeys([*describe_missing(path, choices, lambda _: False), NO_FLAGS]):
+            err.print(line)
 
 
 def _check_seed(path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_token: str) -> None:

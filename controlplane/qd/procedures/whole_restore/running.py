@@ -8,10 +8,11 @@ from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.client import ApiError, UnavailableError
-from controlplane.client.backup_objects import are_volumes_settled
+from controlplane.client import ApiClient, ApiError, UnavailableError
+from controlplane.client.backup_objects import are_volumes_settled, list_local_volumes
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.kube.backups import BackupSettings
 from controlplane.qd.cli_common.common import CliSettings, err
@@ -24,22 +25,25 @@ from controlplane.qd.procedures.backups.location import cluster_id_of, resume_ba
 from controlplane.qd.procedures.old_access import decide_for_snapshot, fail_unless_granted
 from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.differences import print_settings
+from controlplane.qd.procedures.whole_restore.missing import describe_missing
 from controlplane.qd.procedures.whole_restore.way_back import state_saved
 from controlplane.recovery.restore import LiveRestored, RestoreChoices, RestorePlan, plan_of, preview_live, restore_live
 
 __all__ = ["restore_running"]
 
+_LIST_S: Final = 10.0
+
 
 async def restore_running(
     settings: CliSettings, path: Path, source: Source, endpoints: list[str], choices: RestoreChoices,
-    *, command: str, dry_run: bool, yes: bool, no_undo: bool, force: bool, old_access: OldAccess | None,
+    *, command: str, dry_run: bool, yes: bool, no_undo: bool, old_access: OldAccess | None,
 ) -> None:  # fmt: skip
     """Ask the user, save the present state, and replace it. The maintenance lock shows ``command`` to other users."""
     plan = await asyncio.to_thread(plan_of, path)
     taken = datetime.fromtimestamp(plan.info.header.created_at_ms / 1000, UTC)
     credentials = settings.credentials()
     try:
-        differences = await preview_live(plan, endpoints, credentials=credentials, force=force, choices=choices)
+        differences = await preview_live(plan, endpoints, credentials=credentials, choices=choices)
     except UnavailableError as error:
         raise UnavailableError(error.code, _without_majority(error.message, source.words(), settings)) from error
     grants = await decide_for_snapshot(
@@ -49,7 +53,7 @@ async def restore_running(
         local_folder=settings.local_folder(),
         encryption=choices.encryption_config,
     )
-    await _wait_for_volumes(settings, force=force)
+    await _wait_for_volumes(settings, force=choices.allow_unsettled_volumes)
     action = (
         f"replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
         f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}"
@@ -61,14 +65,13 @@ async def restore_running(
         if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
             err.print(f"to see the changes: qd diff {source.words()}")
             return
+        present = await _present_volumes(admin.api)
         began = time.monotonic()
         async with (
             admin.lock(MaintenanceKind.RESTORE, command) as lock,
-            nullcontext()
-            if no_undo
-            else state_saved(settings, source.key_file, force=force, options=choices.undo_options()),
+            nullcontext() if no_undo else state_saved(settings, source.key_file, options=choices.undo_options()),
         ):
-            switch = partial(_with_progress, settings, plan, endpoints, choices, force=force)
+            switch = partial(_with_progress, settings, plan, endpoints, choices)
             restored = await replace_state(admin, lock, switch)
             failed = await write_grants(admin.api, grants, err.print)
             for line in restored.settings:
@@ -76,7 +79,18 @@ async def restore_running(
                     err.print(f"the restore {line}")
             _report(restored, taken, time.monotonic() - began)
     await _resume_backups(settings, choices.location)
+    for line in await asyncio.to_thread(describe_missing, path, choices, lambda one: one.metadata.name in present):
+        err.print(line)
     fail_unless_granted(failed)
+
+
+async def _present_volumes(api: ApiClient) -> set[str]:
+    """Return the names of the local volumes that the cluster is known to have."""
+    try:
+        async with asyncio.timeout(_LIST_S):
+            return {one.metadata.name for one in await list_local_volumes(api)}
+    except ApiError, TimeoutError:  # a restore must also work if the API is broken
+        return set()
 
 
 def _without_majority(why: str, said: str, settings: CliSettings) -> str:
@@ -120,7 +134,7 @@ async def _wait_for_volumes(settings: CliSettings, *, force: bool, patience_s: i
     if not force:
         raise ConfigError(
             f"nothing was changed, because {why}. After the restore, a pod could get the earlier files of its volume. "
-            "See `qd backup status`; if the restore cannot wait, add --force"
+            "See `qd backup status`; if the restore cannot wait, add --allow-unsettled-volumes"
         )
     err.print(f"! {why}. After the restore, a volume may name an earlier directory; see `qd backup status`")
 
@@ -144,7 +158,7 @@ def _report(restored: LiveRestored, taken: datetime, took_s: float) -> None:
 
 
 async def _with_progress(
-    settings: CliSettings, plan: RestorePlan, endpoints: list[str], choices: RestoreChoices, *, force: bool
+    settings: CliSettings, plan: RestorePlan, endpoints: list[str], choices: RestoreChoices
 ) -> LiveRestored:
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
@@ -155,7 +169,6 @@ async def _with_progress(
             plan,
             endpoints,
             credentials=settings.credentials(),
-            force=force,
             choices=choices,
             say=lambda sent, total: progress.update(task, completed=sent, total=total),
         )

@@ -32,7 +32,6 @@ async def restore_all(
     dry_run: bool,
     yes: bool,
     no_undo: bool,
-    force: bool,
     old_access: OldAccess | None,
 ) -> None:
     """Restore into the running cluster, or else into the stopped local one. ``command`` is the user's command line."""
@@ -42,14 +41,14 @@ async def restore_all(
 
         await restore_running(
             settings, path, source, endpoints, choices, command=command, dry_run=dry_run, yes=yes, no_undo=no_undo,
-            force=force, old_access=old_access,
+            old_access=old_access,
         )  # fmt: skip
         return
     folder = settings.folder or find_folder()
     if folder is None or not LocalCluster.exists(folder) or settings.endpoints:
         fail(_by_hand(source.words(), settings), EXIT_USAGE)
     await restore_local(
-        LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force, dry_run=dry_run, choices=choices,
+        LocalCluster.open(folder), path, said=source.words(), yes=yes, dry_run=dry_run, choices=choices,
         old_access=old_access,
     )  # fmt: skip
 

@@ -24,7 +24,7 @@ __all__ = ["state_saved"]
 
 @asynccontextmanager
 async def state_saved(
-    settings: CliSettings, key_file: Path | None, *, force: bool, options: Sequence[str] = ()
+    settings: CliSettings, key_file: Path | None, *, options: Sequence[str] = ()
 ) -> AsyncIterator[None]:
     """Save a snapshot, and print the command that restores it after the block. With a key file, it is encrypted.
     The command gets ``options``.
@@ -48,5 +48,5 @@ async def state_saved(
     try:
         yield
     finally:
-        more = shlex.join([*["--force"] * force, *options])
+        more = shlex.join(options)
         print_undo(settings, f"snapshot restore {Source(str(path), key_file=key_file).words()} {more}".rstrip())

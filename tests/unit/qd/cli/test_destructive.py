@@ -34,9 +34,9 @@ def test_only_kept_data_of_another_cluster_needs_force(cluster: LocalCluster, mo
     monkeypatch.setattr("controlplane.qd.procedures.whole_restore.local._restore", restore := AsyncMock())
     (other := Path("before-restore-1")).mkdir()
     (own := cluster.root / other).mkdir()
-    assert "add --force" in qd("snapshot", "restore", str(other), "--yes").stderr
+    assert "add --allow-other-cluster" in qd("snapshot", "restore", str(other), "--yes").stderr
     stop.assert_not_called()
-    qd("snapshot", "restore", str(other), "--yes", "--force")
+    qd("snapshot", "restore", str(other), "--yes", "--allow-other-cluster")
     qd("snapshot", "restore", str(own), "--yes")
     assert [call.kwargs["force"] for call in restore.await_args_list] == [True, True]
 
@@ -44,8 +44,10 @@ def test_only_kept_data_of_another_cluster_needs_force(cluster: LocalCluster, mo
 def test_restore_dry_run_checks_its_source(cluster: LocalCluster, snapshot_file: Path) -> None:
     (empty := cluster.root / "before-restore-1").mkdir()
     assert "no usable data" in qd("snapshot", "restore", str(empty), "--dry-run").stderr
-    assert "use --force" in qd("snapshot", "restore", str(snapshot_file), "--dry-run").stderr
-    assert qd("snapshot", "restore", str(snapshot_file), "--dry-run", "--force").exit_code == 0
+    dry_run = ("snapshot", "restore", str(snapshot_file), "--dry-run")
+    assert "belongs to cluster" in qd(*dry_run, "--allow-unsettled-volumes", "--allow-auth-change").stderr
+    for option in ("--allow-other-cluster", "--force"):
+        assert qd(*dry_run, option).exit_code == 0
 
 
 @pytest.mark.parametrize("in_scripts", [False, True])

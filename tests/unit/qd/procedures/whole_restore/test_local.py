@@ -80,7 +80,7 @@ def test_a_restore_keeps_the_data_that_it_replaces(
 def test_the_snapshot_of_another_cluster_replaces_no_data(
     cluster: LocalCluster, snapshot_file: Path, present_file: Path
 ) -> None:
-    with pytest.raises(ConfigError, match="--force"):
+    with pytest.raises(ConfigError, match="belongs to cluster"):
         restore_replicas(cluster, snapshot_file, force=False)
     assert present_file.exists()
 
@@ -100,7 +100,7 @@ def test_a_restore_without_room_replaces_no_data(
 async def test_no_restore_begins_if_the_present_state_cannot_be_saved(tmp_path: Path) -> None:
     (tmp_path / "undo").touch()
     with pytest.raises(CommandError, match="nothing was changed"):
-        async with state_saved(CliSettings(folder=tmp_path), None, force=False):
+        async with state_saved(CliSettings(folder=tmp_path), None):
             pytest.fail("the restore has begun")
 
 

@@ -39,7 +39,7 @@ def test_the_user_chooses_among_clusters_that_ran_at_the_same_time(tmp_path, com
 async def test_a_restore_that_could_give_a_pod_earlier_files_needs_force(monkeypatch):
     monkeypatch.setattr(running, "are_volumes_settled", AsyncMock(return_value=False))
     settings = Mock(client=AsyncMock)
-    with pytest.raises(ConfigError, match=r"nothing was changed.*--force"):
+    with pytest.raises(ConfigError, match=r"nothing was changed.*add --allow-unsettled-volumes$"):
         await running._wait_for_volumes(settings, force=False, patience_s=0)
     await running._wait_for_volumes(settings, force=True, patience_s=0)
 
@@ -47,7 +47,7 @@ async def test_a_restore_that_could_give_a_pod_earlier_files_needs_force(monkeyp
 async def test_a_restore_without_a_leader_says_how_to_go_on(cluster, snapshot_file, monkeypatch):
     monkeypatch.setattr(running, "preview_live", AsyncMock(side_effect=UnavailableError(Code.UNAVAILABLE, "no leader")))
     settings = Mock(local_at=lambda _: SimpleNamespace(spec=cluster.spec, processes=Mock()))
-    options = {"dry_run": True, "yes": False, "no_undo": False, "force": False, "old_access": None}
+    options = {"dry_run": True, "yes": False, "no_undo": False, "old_access": None}
     with pytest.raises(UnavailableError, match=r"\(no leader\).*`qd local stop r1`"):
         await running.restore_running(settings, snapshot_file, Source("file"), [], Mock(), command="qd", **options)
 
@@ -77,7 +77,7 @@ def replacements(rig, tmp_path, monkeypatch):
 
 def restore_into(rig, file, *, dry_run=False, yes=False, no_undo=False):
     settings = CliSettings(endpoints=("127.0.0.1:1",), folder=file.parent, connect=rig.connect)
-    options = {"dry_run": dry_run, "yes": yes, "no_undo": no_undo, "force": False, "old_access": None}
+    options = {"dry_run": dry_run, "yes": yes, "no_undo": no_undo, "old_access": None}
     rig.do(running.restore_running(settings, file, Source("file"), [], RestoreChoices(), command="qd", **options))
 
 
