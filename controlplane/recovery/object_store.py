@@ -434,7 +434,7 @@ def check_cluster(found_id: int, expected_id: int, *, force: bool, what: str = "
     if found_id != expected_id and not force:
         raise ConfigError(
             f"{what} belongs to cluster {found_id:x}, and this is cluster {expected_id:x}; to restore it here "
-            "nevertheless, use --force"
+            "nevertheless, add --allow-other-cluster"
         )
 
 

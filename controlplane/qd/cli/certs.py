@@ -423,7 +423,8 @@ async def revoked(context: click.Context, output: str) -> None:
     show_default=True,
     help="How long pods get to load the new ca.crt.",
 )
-@click.option("--force", is_flag=True, help="Go on without the machines that do not follow, which locks them out.")
+@click.option("--without", default="", metavar="NAME,...", help="Lock these machines out if they do not follow.")
+@click.option("--force", is_flag=True, help="Lock out every machine that does not follow.")
 @click.option(
     "--revoke-tokens",
     is_flag=True,

@@ -51,7 +51,7 @@ def sealed_life(tmp_path: Path) -> Life:
 def test_another_clusters_state_needs_force() -> None:
     check_cluster(0xA, 0xA, force=False)
     check_cluster(0xA, 0xB, force=True)
-    with pytest.raises(ConfigError, match=r"the snapshot belongs to cluster a, and this is cluster b.*--force"):
+    with pytest.raises(ConfigError, match=r"the snapshot belongs to cluster a, and this is cluster b.*--allow-other"):
         check_cluster(0xA, 0xB, force=False)
 
 
