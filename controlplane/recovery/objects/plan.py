@@ -288,6 +288,8 @@ class _Planner:
                 f"{which} exists without its volume {volume_id(step.saved).name}; if that is Released, delete the "
                 "claim and repeat the command"
             )
+        elif which.kind == CLAIM and which.name not in (self._with_files or ()) and _is_bound(live):
+            step.notes.append("its files are not restored, and stay as they are")
         return step
 
     def _lacks_files(self, step: ObjectStep) -> bool:
