@@ -1,4 +1,4 @@
-"""A local cluster of the last release, or its snapshot, is served only after the owner has decided about old access."""
+"""A local cluster of release 0.9.0, or its snapshot, is served only after the owner has decided about old access."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
-from tests.e2e.upgrades import qd_of_last_release
+from tests.e2e.upgrades import qd_of_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 
@@ -29,9 +29,9 @@ GRANT_POD = "kubectl label namespace default pod-security.kubernetes.io/enforce=
 
 @pytest.fixture
 def qd(tmp_path):
-    """A stopped cluster of the last release, with a user without a role, a pod that sees the host, and a snapshot."""
+    """A stopped cluster of release 0.9.0, with a user without a role, a pod that sees the host, and a snapshot."""
     made = Qd(tmp_path)
-    old = qd_of_last_release(tmp_path)
+    old = qd_of_release("0.9.0", tmp_path)
     (tmp_path / "sleeper.yaml").write_text(SLEEPER)
     try:
         old.ok("local", "up", *SHAPE, "--apply", "sleeper.yaml")

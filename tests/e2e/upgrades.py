@@ -24,10 +24,15 @@ _WRITE_MS_MAX = 60_000
 
 
 def qd_of_last_release(folder: Path) -> Qd:
-    """Unpack the last release in the folder, and return its ``qd`` for the cluster there."""
+    return qd_of_release(PREVIOUS.number, folder)
+
+
+def qd_of_release(number: str, folder: Path) -> Qd:
+    """Unpack a release in the folder, and return its ``qd`` for the cluster there."""
+    source = releases.source_of(number, folder / "release")
     qd = Qd(folder)
-    qd.program = [sys.executable, "-c", "from controlplane.qd.cli.main import main; main()"]
-    qd.environment["PYTHONPATH"] = str(releases.source_of(PREVIOUS.number, folder / "release"))
+    qd.program = [sys.executable, "-c", releases.qd_script(Path(sys.executable), source)]
+    qd.environment["PYTHONPATH"] = str(source)
     return qd
 
 

@@ -33,7 +33,8 @@ from tests.tidy.sources import ROOT
 FOLDER = Path(__file__).parent / "names"
 _PACKAGES = ("controlplane", "node", "chaos", "quarterdeck")
 _MODULES = (*python_names.MODULES, "chaos.ctk.actions", "chaos.ctk.probes")
-_IMPORT = re.compile(rf"^ *from ((?:{'|'.join(_PACKAGES)})[\w.]*) import ([\w, ]+)$", re.MULTILINE)
+#: ``quarterdeck.v1`` is not one of our packages: the example agent generates it with protoc.
+_IMPORT = re.compile(rf"^ *from (?!quarterdeck\.v1)((?:{'|'.join(_PACKAGES)})[\w.]*) import ([\w, ]+)$", re.MULTILINE)
 #: The variables of make itself, of CI, and those that only the Makefile passes to itself.
 _NOT_FOR_USERS = {"CI", "CURDIR", "MAKE", "MAKECMDGOALS", "MAKEFILE_LIST", "OUT", "QD_NATIVE"}
 

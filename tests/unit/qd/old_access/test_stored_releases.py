@@ -100,9 +100,8 @@ def test_the_processes_lack_no_flag_of_a_new_cluster(release, tmp_path):
         assert founded - upgraded <= OPTIONAL_FLAGS
 
 
-def test_the_review_lists_the_user_without_a_role_and_the_host_pod(release):
+def test_the_review_lists_the_user_without_a_role_and_the_host_pod_only_in_a_release_with_holes(release):
     found = review_snapshot(release / "saved.snapshot", [user("bob")], local_folder=None, encryption=None)
-    assert {one.subject: one.grant.kind for one in found if one.needs_decision} == {
-        "user bob": "ClusterRoleBinding",
-        "pod default/golden": "Namespace",
-    }
+    has_holes = tuple(map(int, release.name.split("."))) < (0, 10)
+    expected = {"user bob": "ClusterRoleBinding", "pod default/golden": "Namespace"} if has_holes else {}
+    assert {one.subject: one.grant.kind for one in found if one.needs_decision} == expected
