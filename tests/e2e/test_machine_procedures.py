@@ -127,8 +127,11 @@ def test_one_of_three_machines_rebuilds_the_cluster_and_two_new_machines_join(ma
     run(machines, "m1", "qd rollout status deployment/client --timeout 120s")
     wait_client_served(machines, "m1")
     wait_until(lambda: database_starts(machines) == ["m3", "m1"], PATIENCE_S)
-    for line in ("qd backup now", "qd backup trial", "qd backup status --check"):
+    for line in ("qd backup now", "qd backup trial"):
         run(machines, "m1", line)
+    checked = attempt(machines, "m1", "qd backup status --check")
+    (problem,) = (line for line in checked.stdout.splitlines() if line.startswith("! "))
+    assert (checked.returncode, "is on the own disk of" in problem) == (1, True)  # the test machines share one disk
 
     # The new machines are a majority, and have all objects.
     machines.die("m1")

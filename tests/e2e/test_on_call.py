@@ -71,7 +71,7 @@ def test_the_role_may_use_every_command_that_an_alert_names_and_changes_nothing(
         finally:
             page.terminate()
     seen = json.loads(on_call.ok("status", "--check", "-o", "json").stdout)
-    assert (seen["pods"], seen["data_at_risk"]["survives"]) == ({"Running": 1}, "machines")
+    assert (seen["pods"], seen["data_at_risk"]["survives"]) == ({"Running": 1}, "data_directories")
     for command in (("get", "secrets", "-A"), ("delete", "deployment", "web"), ("backup", "now")):
         assert "forbidden" in on_call.run(*command).stderr.lower()
 
@@ -112,7 +112,7 @@ def test_the_data_at_risk_grows_while_backups_fail_also_after_a_restart(admin: Q
 
     def at_risk_s() -> float:
         found = admin.status()["data_at_risk"]
-        return found["objects_seconds"] if found["survives"] == "machines" else -1
+        return found["objects_seconds"] if found["backup_storage"] == "own" else -1
 
     place = admin.folder / "backups"
     moved = place.rename(admin.folder / "unmounted")
@@ -126,7 +126,7 @@ def test_the_data_at_risk_grows_while_backups_fail_also_after_a_restart(admin: Q
     lost_s = time.time() - written_s
     assert lost_s <= at_risk_s()
     text = get(admin.status()["replicas"][0]["metrics_endpoint"], "/metrics")[1]
-    assert lost_s <= float(re.search(r'data_at_risk_seconds{part="objects",survives="machines"} (.+)', text)[1])
+    assert lost_s <= float(re.search(r'data_at_risk_seconds{part="objects",survives="data_directories"} (.+)', text)[1])
     moved.rename(place)
     admin.ok("backup", "now")
     wait_until(lambda: at_risk_s() < 2, PATIENCE_S)

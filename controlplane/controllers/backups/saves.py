@@ -184,9 +184,8 @@ class VolumeSaves:
         backups = [
             one for volume in group if (one := self._term.catalog.last(volume)) and one.handle == handle_of(volume)
         ]
-        if len(backups) < len(group) or len({one.snapshot for one in backups}) > 1:
-            return 0
-        return backups[0].point_ms(self._term.env.clock.wall_ms())
+        is_whole = len(backups) == len(group) and len({one.snapshot for one in backups}) == 1
+        return backups[0].point_ms(self._term.env.clock.wall_ms()) if is_whole else 0
 
     def _is_due(self, group: VolumeGroup, saved_ms: int) -> bool:
         term = self._term

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from controlplane.client.backup_objects import backup_in
 from controlplane.kube.backup_health import problems_of
-from controlplane.kube.backups import NAME, BackupStatus, handle_of, node_of, order_of
+from controlplane.kube.backups import FAILOVER_S, NAME, BackupStatus, current_backup, handle_of, node_of, order_of
 from tests.sim.violation import ViolationError
 from tests.sim.volumes.machine import Directory
 
@@ -19,7 +19,7 @@ _ANSWERS_S = 15.0
 
 @dataclass(eq=False)
 class Switch:
-    """A volume has got another directory, which had the writes ``got``."""
+    """A volume has got another directory, which had the writes ``got``. ``time_ms`` is the true time."""
 
     order: str
     old: Directory
@@ -29,6 +29,8 @@ class Switch:
     #: Whether a user has begun to accept or undo it.
     is_handled: bool = False
     had_two_writers: bool = False
+    #: Two writers are found by the times of files, which a later jump of the clock can hide.
+    has_steady_clock: bool = True
 
     @property
     def lost(self):
@@ -58,9 +60,11 @@ class Checks:
     def backups(self):
         return [self.recorded[name] for name in self._world.store.objects["VolumeBackup"]]
 
+    def status(self):
+        return BackupStatus.of(self._world.store.objects["ConfigMap"][NAME].data)
+
     def problems(self):
-        status = BackupStatus.of(self._world.store.objects["ConfigMap"][NAME].data)
-        return [one.what for one in problems_of(status, self._world.clock.wall_ms())]
+        return [one.what for one in problems_of(self.status(), self._world.clock.wall_ms())]
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -78,7 +82,7 @@ class Checks:
         if new in (None, old) or order is None or order.step not in ("restoring", "switching"):
             return
         first = next((one for one in self.switches if one.order == order.id), None)
-        switch = Switch(order.id, old, new.writes, world.clock.wall_ms(), order.id not in self.users_orders)
+        switch = Switch(order.id, old, new.writes, world.clock.true_ms(), order.id not in self.users_orders)
         self.home[name] = new
         self.switches.append(switch)
         world.note(f"  {name} switches from {old.machine.name} to {machine.name}, and loses {switch.lost} writes")
@@ -89,6 +93,12 @@ class Checks:
             self.require(1, not source.is_stopped_on_purpose, f"{what} after a planned stop of {source.name}")
             is_back = now_s - source.session_since_s > _SESSION_S or now_s - source.answers_since_s > _ANSWERS_S
             self.require(1, not is_back, f"{what} although {source.name} could be reached")
+            silent_s = now_s - source.heard_s
+            self.require(1, source.has_session or silent_s >= FAILOVER_S, f"{what} after only {silent_s:.0f} s")
+
+    def clock_jumped(self):
+        for switch in self.switches:
+            switch.has_steady_clock = False
 
     def volume_deleted(self, name):
         """A user has given up the directories of a volume. Its backups must stay."""
@@ -110,7 +120,7 @@ class Checks:
             for switch in [one for one in self.switches if one.old is directory][-1:]:
                 is_named_case = directory.machine.fence_may_fail or not switch.is_automatic
                 self.require(2, is_named_case, f"{container.app} writes to a replaced directory")
-                switch.had_two_writers = self._world.clock.wall_ms() > switch.time_ms + 2_000
+                switch.had_two_writers = self._world.clock.true_ms() > switch.time_ms + 2_000
 
     def paused(self):
         serving = (one for one in self._world.machines.values() if one.has_session and one.has_runtime)
@@ -136,7 +146,7 @@ class Checks:
             self.require(1, exists(directory), f"the directory of {name} was deleted")
         for switch in self.switches:
             old, is_open = switch.old, switch.is_automatic and not switch.is_handled
-            if switch.lost and (is_open or world.clock.wall_ms() - switch.time_ms < WEEK_MS - 600_000):
+            if switch.lost and (is_open or world.clock.true_ms() - switch.time_ms < WEEK_MS - 600_000):
                 is_live = not any(one.old is old and not one.lost for one in self.switches)  # an undo, and then a move
                 is_kept = exists(old) or (old.volume, old.writes) in contents or not is_live
                 self.require(3, is_kept, f"the files of {old.volume} that {switch.order} replaced are gone")
@@ -160,11 +170,16 @@ class Checks:
                 continue  # it has no usable backup
             if not any(home in one.directories and not one.is_fenced for one in home.machine.containers.values()):
                 yield 6, f"the pod of {name} does not run"
-            if order_of(world.volumes[name]) or not any(one.time_ms >= world.calm_since_ms for one in own):
+            calm = [one for one in own if world.place.true_ms[one.snapshot] >= world.calm_since_ms]
+            if order_of(world.volumes[name]) or not calm:
                 yield 4, f"{name} gets no backups"
+            elif current_backup(world.volumes[name], backups) not in calm:
+                yield 1, f"a fail-over of {name} would take an outdated backup"
             # Two by the plan, a new one, a tried one, and those that undos need.
             if len(own) > 4 + 2 * (world.counts["orders"] + len(self.switches)):
                 yield 4, f"the old backups of {name} are not deleted"
+        if any(one.ended_ms > world.clock.wall_ms() for one in self.status().trials.values()):
+            yield 4, "no trial follows the one with a time in the future"
         stored = {one.snapshot for one in backups}
         if not (self._listed & world.place.saved.keys()) - self.foreign <= stored <= world.place.saved.keys():
             yield 5, "the list of backups differs from the place"
@@ -172,5 +187,6 @@ class Checks:
             shown = " ".join(text for text in problems if f"/{switch.old.volume} " in text)
             if switch.is_automatic and f"went back in time in the fail-over {switch.order}" not in shown:
                 yield 3, f"the fail-over {switch.order} is not reported"
-            if switch.had_two_writers and not switch.old.is_wiped and "had two writers" not in shown:
+            is_visible = switch.had_two_writers and switch.has_steady_clock and not switch.old.is_wiped
+            if is_visible and "had two writers" not in shown:
                 yield 2, f"the two writers after {switch.order} are not reported"

@@ -6,13 +6,19 @@ import asyncio
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """It is also the ``Clock`` of all simulated programs. ``skipped_ms`` moves only the wall clock."""
+    """It is also the ``Clock`` of all simulated programs.
+
+    Attributes:
+        skipped_ms: time that has really passed, although no timer has run.
+        error_ms: by how much the wall clock is wrong.
+    """
 
     def __init__(self):
         super().__init__()
         self._selector = self
         self.now_s = 1_000.0
         self.skipped_ms = 0
+        self.error_ms = 0
 
     def select(self, timeout_s):
         assert timeout_s is not None, "deadlock: no task waits for a timer"
@@ -28,4 +34,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     sleep = staticmethod(asyncio.sleep)
 
     def wall_ms(self):
+        return self.true_ms() + self.error_ms
+
+    def true_ms(self):
         return 1_800_000_000_000 + self.skipped_ms + int(1000 * self.now_s)

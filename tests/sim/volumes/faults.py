@@ -126,6 +126,22 @@ async def new_manager(world):
         world.stop_manager(world.random.uniform(0, 4))
 
 
+async def changes_of_leader(world):
+    """No manager lasts as long as the delay of a fail-over."""
+    for _ in range(8):
+        world.note("new leader")
+        world.stop_manager(world.random.uniform(0, 2))
+        await asyncio.sleep(world.random.uniform(10, 25))
+
+
+async def clock_jump(world):
+    """The wall clock of all machines is wrong for a while."""
+    days = world.random.choice((-40, -1, -0.05, 0.05, 1, 40))
+    world.set_clock_error(int(days * 86_400_000))
+    await _a_while(world)
+    world.set_clock_error(0)
+
+
 async def bad_place(world):
     world.place.state = world.random.choice(("slow", "full", "away"))
     world.note(f"the place is {world.place.state}")
@@ -148,5 +164,5 @@ async def days_pass(world):
 
 FAULTS = {
     reboot: 2, drain: 2, power_loss: 4, lost_disk: 1, dead_agent: 2, partition: 4, dead_runtime: 1, outage: 1,
-    new_manager: 4, bad_place: 2, bad_volume: 1, days_pass: 1,
+    new_manager: 4, bad_place: 2, bad_volume: 1, days_pass: 1, changes_of_leader: 1, clock_jump: 3,
 }  # fmt: skip

@@ -181,8 +181,10 @@ class Machine:
             raise VolumeJobError("a file cannot be read")
         async with turn():
             files, time_ms = await self._read_paused(directories)
+            true_ms = world.clock.true_ms()
         await world.place.use(0.1, writes=True)
         made(snapshot := self._snapshot(restic, files))
+        world.place.true_ms[snapshot] = true_ms
         if world.damaging == world.app_of[volume] and job.takes_turns:
             world.place.damaged.add(snapshot)
         volumes = [SavedVolume(snapshot=snapshot, handle=handle) for handle in job.handles]

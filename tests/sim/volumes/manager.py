@@ -5,13 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from types import SimpleNamespace
+from unittest.mock import patch
 
 from controlplane.base.errors import Code
+from controlplane.base.timing.witnessed_time import ClockWatch
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.base import Environment
 from tests.sim.volumes.api import Caches, Client
 from tests.sim.volumes.gateway import Gateway
+
+
+def witnessed_days(clock):
+    """Let a running manager witness the days that the simulation skips, so that backups and directories expire."""
+    watched = SimpleNamespace(wall_ms=clock.wall_ms, monotonic=lambda: clock.true_ms() / 1000)
+    return patch("controlplane.controllers.backups.catalog.ClockWatch", lambda _: ClockWatch(watched))
 
 
 class Manager:
@@ -61,9 +70,9 @@ class Manager:
             await wanted.wait()
             timer.cancel()
 
-    async def _written(self, patch):
+    async def _written(self, changes):
         world = self._world
-        self.writes_left -= "data" not in patch
+        self.writes_left -= "data" not in changes
         if self.writes_left <= 0:
             world.note("the manager dies after a write")
             world.stop_manager(world.random.uniform(0, 4))

@@ -10,12 +10,13 @@ from controlplane.base.errors import StorageError
 
 class Place:
     """``state`` is ``well``, ``slow``, ``full`` or ``away``. ``saved`` has the files of each snapshot, by handle.
-    ``made`` has the snapshots of each job."""
+    ``made`` has the snapshots of each job, and ``true_ms`` the true recovery point of each snapshot."""
 
     def __init__(self):
         self.state = "well"
         self.saved = {}
         self.made = defaultdict(list)
+        self.true_ms = {}
         self.catalogs = {}
         self.damaged = set()
 

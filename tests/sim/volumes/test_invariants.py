@@ -9,7 +9,7 @@ import pytest
 from controlplane.controllers.backups.failover import ARMED
 from controlplane.kube.backups import FAILOVER_S, node_of
 from tests.sim.violation import ViolationError
-from tests.sim.volumes.faults import shut_down
+from tests.sim.volumes.faults import changes_of_leader, shut_down
 from tests.sim.volumes.world import World
 
 _BACKUPS = "controlplane.controllers.backups"
@@ -36,12 +36,25 @@ class _LongStop(World):
         await asyncio.sleep(FAILOVER_S)
         armed = [one for one in self.volumes.values() if ARMED in one.metadata.annotations]
         self._stop(self, self.machines[node_of(armed[0])])
-        await asyncio.sleep(3 * FAILOVER_S)
+        await asyncio.sleep(2 * FAILOVER_S)
         self._ended.set_result(None)
 
 
 def _lose_power(_world, machine):
     machine.power_off()
+
+
+def _lose_power_during_elections(world, machine):
+    machine.power_off()
+    world.spawn(changes_of_leader(world))
+
+
+def _lose_power_before_a_jump(days):
+    def stop(world, machine):
+        machine.power_off()
+        world.clock.call_later(15, world.set_clock_error, days * 86_400_000)
+
+    return stop
 
 
 def _cordon_and_power_off(world, machine):
@@ -58,6 +71,16 @@ def test_volumes_fail_over_only_after_an_unplanned_stop(stop, fails_over):
     world = _LongStop(stop)
     world.run()
     assert bool(world.checks.switches) is fails_over
+
+
+@pytest.mark.parametrize(
+    "stop", [_lose_power_during_elections, _lose_power_before_a_jump(1), _lose_power_before_a_jump(-1)]
+)
+def test_neither_leaders_nor_clocks_change_the_delay_of_a_failover(stop):
+    """The checks of the world refuse a fail-over that comes early."""
+    world = _LongStop(stop)
+    world.run()
+    assert world.checks.switches
 
 
 async def _finds_nothing(_self):

@@ -93,10 +93,11 @@ async def _choose(world, claim, time_ms=None):
 
 async def _next_backup(world, volume):
     """Wait for a backup of the volume's present files. Return whether it has come."""
-    since_ms = world.clock.wall_ms()
+    since_ms = world.clock.true_ms()
     for _ in range(40):
         await asyncio.sleep(5)
-        if any(one.volume == volume and one.time_ms > since_ms for one in await list_backups(world.user, "p1")):
+        own = (one for one in await list_backups(world.user, "p1") if one.volume == volume)
+        if any(world.place.true_ms[one.snapshot] > since_ms for one in own):
             return True
     return False
 
@@ -157,7 +158,7 @@ async def move_lost(world):
 
 
 async def undo(world, *, must_work=False):
-    checks, now_ms = world.checks, world.clock.wall_ms()
+    checks, now_ms = world.checks, world.clock.true_ms()
     recent = [one for one in checks.switches if one.lost and now_ms - one.time_ms < WEEK_MS - 600_000]
     if not recent:
         return

@@ -21,7 +21,7 @@ from tests.sim.volumes.checks import Checks
 from tests.sim.volumes.clock import VirtualLoop
 from tests.sim.volumes.faults import FAULTS, STOPPED
 from tests.sim.volumes.machine import Directory, Machine, simulated_tools
-from tests.sim.volumes.manager import Manager
+from tests.sim.volumes.manager import Manager, witnessed_days
 from tests.sim.volumes.place import Place
 
 _STEPS = 9
@@ -48,12 +48,18 @@ class World:
         self.toleration_s = 300 if seed % 4 == 0 else 0
         self.is_serving, self.serving_since_s, self.calm_since_ms = True, 0.0, 0
         self.manager, self._manager_at_s = None, 0.0
+        self._marked_s = dict.fromkeys(self.machines, 0.0)
         self._ended = self.clock.create_future()
 
     def run(self):
         """Raises ViolationError, or the exception of a defect."""
         terminal = user.simulated_terminal(self)
-        with simulated_tools(self), terminal, asyncio.Runner(loop_factory=lambda: self.clock) as runner:
+        with (
+            simulated_tools(self),
+            terminal,
+            witnessed_days(self.clock),
+            asyncio.Runner(loop_factory=lambda: self.clock) as runner,
+        ):
             runner.get_loop().set_exception_handler(lambda _, context: self.fail(context.get("exception")))
             self.spawn(self._story())
             self.clock.run_until_complete(self._ended)
@@ -97,7 +103,7 @@ class World:
 
     async def _settle(self):
         self.note("calm")
-        self.lost_answers, self.calm_since_ms = 0, self.clock.wall_ms()
+        self.lost_answers, self.calm_since_ms = 0, self.clock.true_ms()
         for name in self.machines:  # a rewind may have brought back a cordon
             node = self.store.edit("Node", name)
             node.spec.unschedulable = False
@@ -172,6 +178,11 @@ class World:
                 self.checks.users_orders[order.id] = order
                 self.counts["orders"] += 1
 
+    def set_clock_error(self, error_ms):
+        self.note(f"the clock is wrong by {error_ms / 86_400_000:g} days")
+        self.clock.error_ms = error_ms
+        self.checks.clock_jumped()
+
     def _save_objects(self):
         self.snapshots.append((self.clock.now_s - 1000, self.store.snapshot()))
 
@@ -221,6 +232,7 @@ class World:
             node = self.store.edit("Node", machine.name)
             ready = node.status.conditions[0]
             ready.status, ready.lastTransitionTime.seconds = status, self.clock.wall_ms() // 1000
+            self._marked_s[machine.name] = self.clock.now_s
             if machine.has_session:
                 node.metadata.annotations.clear()
             self.store.put(node)
@@ -244,6 +256,6 @@ class World:
                 self.store.put(pod)
         else:
             ready = nodes[pod.spec.nodeName].status.conditions[0]
-            is_due = self.clock.wall_ms() // 1000 - ready.lastTransitionTime.seconds >= self.toleration_s
+            is_due = self.clock.now_s - self._marked_s[pod.spec.nodeName] >= self.toleration_s
             if ready.status == "Unknown" and is_due and not is_ending:
                 self.store.end_pod(app)

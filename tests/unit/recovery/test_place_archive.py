@@ -46,6 +46,8 @@ async def test_a_backup_succeeds_as_soon_as_the_place_is_mounted(tmp_path, monke
         status = replace(status, requests=BackupRequests(objects=1))
         answer = await last_report_after(1)
         assert (answer.request, answer.failures) == (1, {})
+        monkeypatch.setattr(clock, "wall_ms", lambda: T0_MS - 86_400_000)
+        assert (await last_report_after(1)).checked_ms == clock.wall_ms(), "the reports wait for the earlier time"
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)

@@ -28,7 +28,7 @@ class Rig:
         self.life = Life(tmp_path / "archive")
         self.clock = ManualClock(wall_ms=T0_MS)
 
-    def schedule(self, name: str) -> SnapshotSchedule:
+    def schedule(self, name: str, keep: KeepRules | None = None) -> SnapshotSchedule:
         log, worker = FakeLog(self.life, leads=False), InlineWorker()
         saver = Saver(log, self.life.repository, worker, scratch=self.tmp_path / name, name=name, clock=self.clock)
         return SnapshotSchedule(
@@ -36,7 +36,7 @@ class Rig:
             saver,
             worker,
             every_s=900,
-            keep=KeepRules(last=3),
+            keep=keep or KeepRules(last=3),
             clock=self.clock,
             rand=SeededRand(name),
         )
@@ -129,3 +129,20 @@ async def test_a_worker_hands_back_results_and_errors() -> None:
             await worker.run(lambda: 1 // 0)
     finally:
         worker.close()
+
+
+async def test_a_clock_that_jumps_forwards_expires_no_daily_snapshot(tmp_path: Path) -> None:
+    rig = Rig(tmp_path)
+
+    async def save_after(seconds: float, schedule: SnapshotSchedule) -> None:
+        await rig.passes(seconds, step_s=seconds)
+        await schedule.turn()
+
+    daily = KeepRules(last=1, daily=3)
+    running = rig.schedule("r1", daily)
+    for _ in range(4):
+        await save_after(86_400, running)
+    kept = set(rig.life.repository.snapshots())
+    assert len(kept) == 3
+    await save_after(400 * 86_400, rig.schedule("r1", daily))  # a new process cannot tell a jump from an outage
+    assert kept < set(rig.life.repository.snapshots())

@@ -101,7 +101,16 @@ async def test_a_volume_stays_while_the_place_cannot_be_read() -> None:
     assert "cannot be read" in rig.warning
 
 
-@pytest.mark.parametrize(("backup", "why"), [({"hours_ago": 2}, "was overdue"), ({"handle": "former"}, "no backup")])
+@pytest.mark.parametrize(
+    ("backup", "why"),
+    [
+        ({"hours_ago": 2}, "was overdue"),
+        ({"handle": "former"}, "no backup"),
+        ({"hours_ago": -2}, "is unknown"),
+        ({"misdated": True}, "is unknown"),
+        ({"damaged": True}, "no backup"),
+    ],
+)
 async def test_a_volume_without_a_recent_backup_stays(backup: dict[str, Any], why: str) -> None:
     rig = FailoverRig(**backup)
     await rig.fall_silent()
@@ -122,3 +131,27 @@ async def test_volumes_whose_last_backups_are_of_different_times_stay() -> None:
     await rig.failovers.advance([group], is_active=True)
     assert order_of(rig.volume) is None
     assert "no backup has all volumes" in rig.warning
+
+
+@pytest.mark.parametrize(("counted_s", "rest_s"), [(40, FAILOVER_S - 40), (FAILOVER_S - 1, 5)])
+async def test_a_new_manager_continues_the_silence_but_first_asks_the_agent(counted_s: float, rest_s: float) -> None:
+    rig = FailoverRig()
+    await rig.fall_silent()
+    await rig.moves_after(counted_s)
+    rig.agents.connected_since_s["other"] = 0
+    rig.failovers = VolumeFailovers(rig.term, rig.failovers.silences())
+    await rig.moves_after(0)
+    assert not await rig.moves_after(rest_s - 1)
+    assert await rig.moves_after(1)
+
+
+async def test_a_failure_in_the_future_has_no_witness() -> None:
+    """The control plane may have been down when the node fell silent, although agents have had sessions since."""
+    rig = FailoverRig()
+    await rig.fall_silent()
+    rig.inventory.nodes["home"].status.conditions[0].lastTransitionTime.seconds += 3_600
+    rig.agents.connected_since_s["other"] = rig.clock.monotonic()
+    rig.failovers = VolumeFailovers(rig.term)
+    await rig.moves_after(0)
+    assert not await rig.moves_after(FAILOVER_S)
+    assert "the control plane was down" in rig.warning

@@ -187,3 +187,19 @@ def test_the_command_lists_the_volumes_and_repeats_the_options_in_each_choice(mo
         f"{start} 1970-01-01T00:00:00.030Z --volume data-2 {end}",
         f"{start} 1970-01-01T00:00:00.020Z --volume data-1 {end}",
     ]
+
+
+def test_a_restore_takes_the_last_backup_whatever_the_clock_was():
+    backups = [*saved(DAY_MS, "data-1", order_ms=DAY_MS), *saved(200, "data-1", order_ms=DAY_MS + 1)]
+    assert outcomes(backups, of_claim(volume("data-1"))) == [200]
+
+
+def test_a_restore_to_a_time_does_not_take_a_later_backup_whose_clock_was_behind():
+    backups = [*saved(200, "data-1"), *saved(300, "data-1"), *saved(100, "data-1", order_ms=301)]
+    assert BackupChoice(backups, 250).of_volume(volume("data-1")).time_ms == 200
+
+
+@pytest.mark.parametrize("time_ms", [None, 300])
+def test_a_restore_skips_a_snapshot_with_a_damaged_volume(time_ms):
+    backups = [*saved(100, "data-1", "wal-1"), *saved(200, "data-1"), *saved(200, "wal-1", damaged=True)]
+    assert outcomes(backups, of_claim(volume("data-1")), time_ms) == [100]
