@@ -27,6 +27,7 @@ from controlplane.qd.cli.global_options import is_typed
 from controlplane.qd.cli.recovery_options import choice_options
 from controlplane.qd.cli.store_options import CREDENTIALS, access_of, changed_access, etcd_options
 from controlplane.qd.cli_common.common import coroutine, err, fail, settings_of
+from controlplane.qd.cli_common.secret_output import echo_secret
 from controlplane.qd.doctor.checkup import warn_about_machine
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.machine import life, refounding, trial
@@ -495,7 +496,7 @@ async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: P
     flag = " --install" if is_installed(folder) else ""
     for role in (REPLICA, REPLICA, NODE):
         token = await cluster.tokens.create(authorities, (role,))
-        click.echo(f"{join_command(machine.entrance, str(token), role)}{flag}")
+        echo_secret(f"{join_command(machine.entrance, str(token), role)}{flag}")
 
 
 def join_introduction(machine: MachineSettings) -> str:

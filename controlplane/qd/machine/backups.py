@@ -25,17 +25,19 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Self
 
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.base.files.atomic_files import TEMPORARY_PREFIX, make_folder, replacing, write_private
 from controlplane.base.files.presence import exists, glob
 from controlplane.base.security.revocations import Revocations
+from controlplane.base.timing.witnessed_time import known_ms
 from controlplane.kube.backups import BackupSettings
 from controlplane.qd.machine.rotation import RETIRED_FILE
 from controlplane.qd.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.qd.machine.shared_flags import shared_flags
 from controlplane.recovery import encryption
 from controlplane.recovery.config import BackupConfig, KeepRules, require_local
-from controlplane.recovery.names import AGE_SUFFIX, LOG, SegmentName, SnapshotName
+from controlplane.recovery.names import AGE_SUFFIX, LOG, ClusterName, SegmentName, SnapshotName
 from controlplane.recovery.object_store import check_reserve, open_objects
 from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.pruning import prune
@@ -236,20 +238,27 @@ def _is_retired(keys: ClusterKeys, stored: bytes) -> bool:
     return RETIRED_FILE.encode() in stored and newest in json.loads(stored)["files"][RETIRED_FILE]
 
 
+def _last_saved(saved: Sequence[tuple[SnapshotName, ClusterName]]) -> tuple[SnapshotName, ClusterName]:
+    """Return the newest snapshot. Only times can order clusters, but the log orders the snapshots of one cluster."""
+    now_ms = SystemClock().wall_ms()
+    _, cluster = max(saved, key=lambda one: (known_ms(one[0].created_at_ms, now_ms), one[0]))
+    return max(name for name, owner in saved if owner == cluster), cluster
+
+
 def limit_log(folder: Path) -> None:
     """Remove the oldest snapshots with their log while the log is too large for the disk. The newest snapshot and the
     log after it always stay, and so do the backups of earlier clusters. Blocks. Raises StorageError or OSError."""
     own = open_objects(str(backups_of(folder)))
-    saved = [(name.created_at_ms, one) for one in clusters(own) for name in Repository(own, one).snapshots()]
+    saved = [(name, one) for one in clusters(own) for name in Repository(own, one).snapshots()]
     if not saved:
         return
-    newest_ms, cluster = max(saved, key=lambda one: one[0])
+    newest, cluster = _last_saved(saved)
     repository, bytes_max = Repository(own, cluster), _LOG_SHARE * shutil.disk_usage(backups_of(folder)).total
     for count in range(len(repository.snapshots()) - 1, 0, -1):
         if (log_bytes := sum(one.size for one in own.listing(f"{cluster}/{LOG}"))) <= bytes_max:
             return
         log.warning("event=archive_shortened log_bytes=%d snapshots=%d", log_bytes, count)
-        prune(repository, KeepRules(last=count), newest_ms)
+        prune(repository, KeepRules(last=count), newest.created_at_ms)
 
 
 def fill_outbox(folder: Path) -> None:
@@ -261,11 +270,11 @@ def fill_outbox(folder: Path) -> None:
     plain = [(name, cluster) for name, cluster in saved if not name.encrypted]
     if not plain:
         return
-    newest, cluster = max(plain, key=lambda one: (one[0].created_at_ms, one[0]))
+    newest, cluster = _last_saved(plain)
     recipients = encryption.read_recipients(pki_of(folder).folder / BACKUP_KEY)
     objects = open_objects(str(folder / _OUTBOX))
     outbox = Repository(objects, cluster, BackupKeys(recipients))
-    if all(name.created_at_ms < newest.created_at_ms for name in outbox.snapshots()):
+    if all(name < newest for name in outbox.snapshots()):
         outbox.save(Path(Repository(own, cluster).locate(newest)), saved_by="qd server")
         prune(outbox, _COPIES_KEPT, newest.created_at_ms)
     outbox.mirror_log(Repository(own, cluster), after=min(name.index for name in outbox.snapshots()))

@@ -20,7 +20,7 @@ from controlplane.qd.procedures.snapshots.source import Source
 from controlplane.qd.procedures.whole_restore.first_machine import restore_cluster
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from controlplane.recovery.lineage import backup_periods, lineage_of, other_writer
-from controlplane.recovery.names import ClusterName
+from controlplane.recovery.names import ClusterName, SegmentName
 from controlplane.recovery.place import BackupPlace, keys_of
 from controlplane.recovery.point_in_time import materialize
 from controlplane.recovery.repository import Repository
@@ -79,7 +79,11 @@ def test_the_time_chooses_between_a_cluster_and_its_successor(place):
 
 @pytest.mark.parametrize(
     ("snapshot", "after_ms", "why"),
-    [(GOLDEN / "saved.snapshot", 1000, "restored from each other"), (None, -1000, "same time")],
+    [
+        (GOLDEN / "saved.snapshot", 1000, "restored from each other"),
+        (None, -1000, "same time"),
+        (None, 10**13, "in the future"),
+    ],
 )
 def test_the_user_must_choose_between_unrelated_or_concurrent_clusters(place, snapshot, after_ms, why):
     place.add_backup(snapshot or place.snapshot, after_ms)
@@ -110,6 +114,17 @@ async def test_an_idle_cluster_that_only_renews_its_leases_counts_as_a_writer(pl
             place.add_backup(place.snapshot, 12_000)
 
     clock = Mock(wall_ms=lambda: place.first.last_ms + 1000 * silent_s, sleep=sleep)
+    assert await other_writer(place.storage, 1, clock) == ClusterName(SECOND)
+
+
+async def test_a_cluster_counts_as_a_writer_after_its_clock_has_gone_back(place):
+    place.add_backup(place.snapshot, 86_400_000)
+
+    async def sleep(_seconds):
+        with place.storage.writing(f"{ClusterName(SECOND)}/log/{SegmentName(900, 901, 1, 1, place.first.last_ms)}"):
+            pass
+
+    clock = Mock(wall_ms=lambda: place.first.last_ms, sleep=sleep)
     assert await other_writer(place.storage, 1, clock) == ClusterName(SECOND)
 
 

@@ -79,6 +79,15 @@ async def copy(old: Path, node: Path) -> None:
     await backups.fetch_copy(node, ask)
 
 
+async def test_the_copy_gets_new_snapshots_after_a_clock_was_ahead(old: Path, state: Life, tmp_path: Path) -> None:
+    for jump_ms in (86_400_000, -86_400_000):
+        state.now_ms += jump_ms
+        save(state)
+        await copy(old, tmp_path / "node")
+    copied = Repository(open_objects(str(backups_of(tmp_path / "node"))), state.repository.cluster)
+    assert copied.snapshots()[0].index == state.repository.snapshots()[0].index
+
+
 def flags(machine: MachineSettings) -> dict[str, Any]:
     argv = replica_argv(machine, Path("/d"), TlsFiles(Path("ca"), Path("crt"), Path("key")))
     return replica.make_context("replica", argv[3:]).params
