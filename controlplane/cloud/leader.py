@@ -14,6 +14,7 @@ from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient
 from controlplane.cloud.manager import CloudControllers
 from controlplane.cloud.provider import CloudProvider
+from controlplane.controllers.cluster_time import ClusterTime
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["CloudOfLeader"]
@@ -39,13 +40,14 @@ class CloudOfLeader:
         *,
         events: EventSink,
         clock: Clock,
+        time: ClusterTime | None = None,
     ) -> None:
         self._caches = caches
         self._clock = clock
 
         def make() -> tuple[FencedClient, CloudControllers]:
             fenced = FencedClient(client)
-            return fenced, CloudControllers(provider, fenced, caches, events=events, clock=clock)
+            return fenced, CloudControllers(provider, fenced, caches, events=events, clock=clock, time=time)
 
         self._make = make
         self._client, self._controllers = make()

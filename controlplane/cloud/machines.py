@@ -20,6 +20,7 @@ from controlplane.cloud import node_marks, templates
 from controlplane.cloud.provider import CALL_S, NodeGroup, NodeGroups
 from controlplane.cloud.scale_up import GroupState
 from controlplane.cloud.status import CloudStatus, GroupRecord
+from controlplane.controllers.cluster_time import Age, ClusterTime
 from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
@@ -67,8 +68,11 @@ async def run_calls(group: NodeGroup, calls: Iterable[Callable[[], Awaitable[Non
 class NewMachines:
     """The machines that the groups have requested. The records are in ``status``, so the next leader knows them."""
 
-    def __init__(self, provider: NodeGroups, status: CloudStatus, clock: Clock, listed_within_s: float) -> None:
+    def __init__(
+        self, provider: NodeGroups, status: CloudStatus, clock: Clock, time: ClusterTime, listed_within_s: float
+    ) -> None:
         self._provider, self._status, self._clock = provider, status, clock
+        self._time = time
         self._listed_within_s = listed_within_s
         self._failures = Counter[str]()
         self._paused_until_s: dict[str, float] = {}
@@ -77,27 +81,27 @@ class NewMachines:
         #: The machines that have no Node after their time, and when each may be removed.
         self._lost: dict[str, dict[str, float]] = {}
 
-    def completed(self, group: NodeGroup, nodes: Mapping[str, Node], now_s: float) -> NodeGroup:
+    def completed(self, group: NodeGroup, nodes: Mapping[str, Node]) -> NodeGroup:
         """Return a group with the new machines that an earlier list has shown, but this list lacks. The servers of a
         cloud may answer differently for some time."""
         record = self._status.groups.get(group.name, GroupRecord())
         missing = sorted(set(record.new) - set(group.nodes))
-        kept = [name for name in missing if self._is_new(group, record, name, nodes.get(name), now_s)]
+        kept = [name for name in missing if self._is_new(group, record, name, nodes.get(name))]
         return replace(group, nodes=(*group.nodes, *kept))
 
-    def _is_new(self, group: NodeGroup, record: GroupRecord, name: str, node: Node | None, now_s: float) -> bool:
+    def _is_new(self, group: NodeGroup, record: GroupRecord, name: str, node: Node | None) -> bool:
         if node is not None:
-            is_young = now_s - node.metadata.creationTimestamp.seconds < self._listed_within_s
+            is_young = self._time.age_s(node.metadata.creationTimestamp.seconds) < self._listed_within_s
             return is_young and node_marks.removal_requested_at_s(node) is None
-        if name not in record.requested or name not in record.absent or _is_lost(group, record, name, now_s):
+        if name not in record.requested or name not in record.absent or _is_lost(group, record, name, self._time.age_s):
             return False
-        return now_s - record.absent[name] < self._listed_within_s
+        return self._time.age_s(record.absent[name]) < self._listed_within_s
 
     def observe(self, group: NodeGroup, nodes: Mapping[str, Node], now_s: float) -> GroupState:
         """Update the record of a group, and return its state."""
         record = self._status.groups.setdefault(group.name, GroupRecord())
         there = [nodes[name] for name in group.nodes if name in nodes]
-        starting = {node.metadata.name for node in there if templates.is_starting(node, group, now_s)}
+        starting = {node.metadata.name for node in there if templates.is_starting(node, group, self._time.age_s)}
         if samples := [node for node in there if node_is_ready(node) and node.metadata.name not in starting]:
             record.learn(templates.learned_template(samples))
         if any(name in nodes for name in record.requested):
@@ -105,32 +109,34 @@ class NewMachines:
         # The target has counted the machines that have left the group since.
         record.target -= len(self._registered.get(group.name, set()).union(record.absent).difference(group.nodes))
         self._note_absent(group, record, nodes, now_s)
-        self._report_lost(group, record, now_s)
-        record.new = [name for name in group.nodes if self._is_new(group, record, name, nodes.get(name), now_s)]
+        self._report_lost(group, record)
+        record.new = [name for name in group.nodes if self._is_new(group, record, name, nodes.get(name))]
         coming = [
             position
             for position, name in enumerate(group.nodes)
             if name in starting or (name in record.absent and name not in self._lost[group.name])
         ]
-        if len(group.nodes) >= record.target or abs(now_s - record.asked_at_s) > self._listed_within_s:
+        if len(group.nodes) >= record.target or self._time.age_s(record.asked_at_s) > self._listed_within_s:
             record.target = 0
         coming += range(len(group.nodes), min(record.target, group.size_max))
         times_s = (record.asked_at_s, *(node.metadata.creationTimestamp.seconds for node in there))
-        added_at_s = max((time_s for time_s in times_s if time_s <= now_s + CALL_S), default=0.0)
+        added_at_s = now_s - min(map(self._time.age_s, times_s))
         is_paused = self._clock.monotonic() < self._paused_until_s.get(group.name, 0.0)
         return GroupState(group, record.learned, coming, added_at_s, is_paused)
 
     def _note_absent(self, group: NodeGroup, record: GroupRecord, nodes: Mapping[str, Node], now_s: float) -> None:
         absent = [name for name in group.nodes if name not in nodes]
         known = self._registered.get(group.name, set()) | record.absent.keys()
-        is_expected = abs(now_s - record.asked_at_s) < self._listed_within_s + 2 * CALL_S
+        is_expected = self._time.age_s(record.asked_at_s) < self._listed_within_s + 2 * CALL_S
         record.requested = [name for name in absent if name in record.requested or (is_expected and name not in known)]
-        record.absent = {name: min(now_s, record.absent.get(name, now_s)) for name in absent}
+        record.absent = {name: record.absent.get(name, now_s) for name in absent}
         self._registered[group.name] = set(group.nodes) - set(absent)
 
-    def _report_lost(self, group: NodeGroup, record: GroupRecord, now_s: float) -> None:
+    def _report_lost(self, group: NodeGroup, record: GroupRecord) -> None:
         before = self._lost.get(group.name, {})
-        lost = {name: before.get(name, 0.0) for name in record.absent if _is_lost(group, record, name, now_s)}
+        lost = {
+            name: before.get(name, 0.0) for name in record.absent if _is_lost(group, record, name, self._time.age_s)
+        }
         self._lost[group.name], new = lost, sorted(lost.keys() - before.keys())
         for name in new:
             what = f"machine {name} of group {group.name} has not registered a Node in time"
@@ -169,7 +175,7 @@ class NewMachines:
         """Record the intention, and then make concurrent calls. Return their failures. Raises ApiError."""
         record = self._status.groups[group.name]
         before = record.asked_at_s, record.target
-        record.asked_at_s = self._clock.wall_ms() / 1000
+        record.asked_at_s = self._time.now_s()
         record.target = size + calls
         try:
             await self._status.save()  # this also proves that no other replica leads
@@ -187,7 +193,7 @@ class NewMachines:
 
         await run_calls(group, [buy_one] * calls)
         record.target -= sum(map(_is_refusal, failures))
-        record.asked_at_s = self._clock.wall_ms() / 1000
+        record.asked_at_s = self._time.now_s()
         return failures
 
     def _back_off(self, group: NodeGroup) -> None:
@@ -202,6 +208,6 @@ def _is_refusal(error: Exception) -> bool:
     return not any(isinstance(one, TimeoutError | ConnectionError) for one in errors)
 
 
-def _is_lost(group: NodeGroup, record: GroupRecord, name: str, now_s: float) -> bool:
+def _is_lost(group: NodeGroup, record: GroupRecord, name: str, age_s: Age) -> bool:
     limit_s = group.max_node_provision_time_s
-    return now_s - record.absent[name] > (limit_s if name in record.requested else min(limit_s, _UNREQUESTED_S))
+    return age_s(record.absent[name]) > (limit_s if name in record.requested else min(limit_s, _UNREQUESTED_S))

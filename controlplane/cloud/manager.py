@@ -35,6 +35,7 @@ from controlplane.cloud.provider import CALL_S, RETRY_S_MAX, CloudProvider
 from controlplane.cloud.routes import RouteKeeper
 from controlplane.cloud.scaler import GroupScaler, ScalerCaches, give_back_all
 from controlplane.cloud.status import CloudStatus
+from controlplane.controllers.cluster_time import ClusterTime
 from controlplane.kube.objects import node_is_ready, queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 
@@ -64,6 +65,7 @@ class CloudControllers:
         client, caches, events: the API client, the shared informers (which the caller runs), and the recorder for
             Events.
         scales: False ignores the provider's node groups. The controllers then read only Nodes and Services.
+        time: measures the limits that count from stored timestamps. None: a time that is not stored.
     """
 
     def __init__(
@@ -75,11 +77,13 @@ class CloudControllers:
         events: EventSink,
         clock: Clock,
         scales: bool = True,
+        time: ClusterTime | None = None,
     ) -> None:
         self._make = provider
         self._client = client
         self._events = events
         self._clock = clock
+        self._time = time or ClusterTime(clock)
         self._nodes = caches.of(Node)
         self._services = caches.of(Service)
         self._scaler_caches = ScalerCaches(caches) if scales else None
@@ -101,8 +105,10 @@ class CloudControllers:
         groups, caches = provider.node_groups, self._scaler_caches
         scaler = None
         if groups is not None and caches is not None:
-            machines = NewMachines(groups, status, self._clock, provider.listed_within_s)
-            scaler = GroupScaler(groups, machines, self._client, caches, status, events=self._events, clock=self._clock)
+            machines = NewMachines(groups, status, self._clock, self._time, provider.listed_within_s)
+            scaler = GroupScaler(
+                groups, machines, self._client, caches, status, events=self._events, clock=self._clock, time=self._time
+            )
         routes = None
         if provider.routes is not None:
             routes = RouteKeeper(provider.routes, self._nodes, status, events=self._events, clock=self._clock)
@@ -205,7 +211,7 @@ class CloudControllers:
     async def _lose(self, provider: CloudProvider, node: Node) -> float | None:
         """Handle a node for which the cloud has no instance."""
         name = node.metadata.name
-        age_s = self._clock.wall_ms() / 1000 - node.metadata.creationTimestamp.seconds
+        age_s = self._time.age_s(node.metadata.creationTimestamp.seconds)
         if age_s < provider.listed_within_s and node_marks.removal_requested_at_s(node) is None:
             return _LOOK_S  # the cloud may not list the new machine yet
         if not node.spec.providerID.startswith(f"{provider.name}://"):

@@ -130,7 +130,7 @@ class ScaleUp:
         if text := pod.metadata.annotations.get(f"{PREFIX}pod-scale-up-delay"):
             with suppress(ValueError):  # as in cluster-autoscaler, the group's delay then applies
                 delay_s = max(delay_s, parse_duration_s(text))
-        return not delay_s or self._view.now_s - pod.metadata.creationTimestamp.seconds >= delay_s
+        return not delay_s or self._view.age_s(pod.metadata.creationTimestamp.seconds) >= delay_s
 
     def _template(self, state: GroupState, pods: Sequence[Pod]) -> Node:
         if state.learned is not None:

@@ -36,6 +36,7 @@ from controlplane.cloud.scale_down import VANISHING_S, DrainHistory, ScaleDown, 
 from controlplane.cloud.scale_up import GroupState, ScaleUp
 from controlplane.cloud.status import CloudStatus
 from controlplane.cloud.view import CachedObjects, ClusterView, Notice, ScalingPlan, is_daemon
+from controlplane.controllers.cluster_time import Age, ClusterTime
 from controlplane.kube import api_service
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import pod_is_finished, queue_key
@@ -87,9 +88,10 @@ def plan_scaling(
     now_s: float,
     history: Mapping[str, DrainHistory],
     evicted: frozenset[str] = frozenset(),
+    age_s: Age | None = None,
 ) -> ScalingPlan:
     """Plan one scan. Pending pods first get the room that exists, then closed nodes, and only then new machines."""
-    view, plan = ClusterView(objects, now_s, evicted), ScalingPlan()
+    view, plan = ClusterView(objects, now_s, evicted, age_s), ScalingPlan()
     shrinking = ScaleDown(view, states, history, plan)
     unplaced = shrinking.continue_drains(view.place(view.pending, preempts=True))
     ScaleUp(view, states, plan).decide(unplaced)
@@ -155,9 +157,11 @@ class GroupScaler:
         *,
         events: EventSink,
         clock: Clock,
+        time: ClusterTime,
     ) -> None:
         self._provider, self._client, self._caches, self._status = provider, client, caches, status
         self._events, self._clock = events, clock
+        self._time = time
         self._machines = machines
         #: When the first scan began that has not succeeded since.
         self._failing_since_s: float | None = None
@@ -169,7 +173,7 @@ class GroupScaler:
         self._noticed: dict[tuple[str, str], tuple[str, float]] = {}
 
     def _now_s(self) -> float:
-        return self._clock.wall_ms() / 1000
+        return self._time.now_s()
 
     async def scan(self) -> float:
         """Scale all groups once, and return the seconds until the next scan. Raises ApiError."""
@@ -200,7 +204,7 @@ class GroupScaler:
 
     async def _scale(self, groups: Sequence[NodeGroup]) -> float:
         nodes = self._current_nodes()
-        groups = [self._machines.completed(group, nodes, self._now_s()) for group in groups]
+        groups = [self._machines.completed(group, nodes) for group in groups]
         await self._give_back_ungrouped(groups, nodes)
         states = [
             await call_cooperatively(
@@ -217,7 +221,14 @@ class GroupScaler:
             self._evicted &= {pod.metadata.uid for pod in objects.pods}
         size_bytes = _OBJECT_BYTES * (len(objects.pods) + len(nodes) + len(objects.storage.volumes))
         plan = await call_cooperatively(
-            size_bytes, plan_scaling, objects, states, self._now_s(), self._history, frozenset(self._evicted)
+            size_bytes,
+            plan_scaling,
+            objects,
+            states,
+            self._now_s(),
+            self._history,
+            frozenset(self._evicted),
+            self._time.age_s,
         )
         rest_s = _REST_FACTOR * (self._clock.monotonic() - began_s)
         await self._carry_out(plan, states, nodes)

@@ -9,6 +9,7 @@ from typing import Final
 from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.cloud.node_marks import CANDIDATE_TAINT, closed_at_s
 from controlplane.cloud.provider import NodeGroup
+from controlplane.controllers.cluster_time import Age
 from controlplane.kube.objects import REMOVAL_TAINT, SUSPECT_TAINT, node_is_ready, node_is_silent
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.scheduler.resources import PODS, pod_requests
@@ -49,10 +50,10 @@ _KUBELET: Final = "volumes.kubernetes.io/controller-managed-attach-detach"
 _PLENTY: Final = "1P"
 
 
-def is_starting(node: Node, group: NodeGroup, now_s: float) -> bool:
+def is_starting(node: Node, group: NodeGroup, age_s: Age) -> bool:
     """Whether a new node has registered, but is not set up yet."""
     let_others_run()
-    is_young = now_s - node.metadata.creationTimestamp.seconds < group.max_node_provision_time_s
+    is_young = age_s(node.metadata.creationTimestamp.seconds) < group.max_node_provision_time_s
     if not is_young or node_is_silent(node) or node.spec.unschedulable or closed_at_s(node) is not None:
         return False
     lacks_zone = bool(group.zones) and _ZONE not in node.metadata.labels

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from controlplane.base.event_loop.cooperative import let_others_run
 from controlplane.cloud import node_marks
+from controlplane.controllers.cluster_time import Age, ages_at
 from controlplane.controllers.ownership import controller_of
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.objects import (
@@ -141,6 +142,7 @@ class ClusterView:
     Args:
         now_s: the wall clock.
         evicted: the uids of evicted pods, which the cache may not show as terminating yet.
+        age_s: tells the age of a stored timestamp. None: it is the difference to ``now_s``.
 
     Attributes:
         on_node, of_owner: the unfinished pods by the name of their node, and by the uid of their controller.
@@ -148,7 +150,10 @@ class ClusterView:
         arrived: the pods that the simulation has placed on each node.
     """
 
-    def __init__(self, objects: CachedObjects, now_s: float, evicted: Collection[str] = ()) -> None:
+    def __init__(
+        self, objects: CachedObjects, now_s: float, evicted: Collection[str] = (), age_s: Age | None = None
+    ) -> None:
+        self.age_s = age_s or ages_at(now_s)
         self.objects, self.nodes, self.now_s, self._evicted = objects, objects.nodes, now_s, evicted
         self.on_node: defaultdict[str, list[Pod]] = defaultdict(list)
         self.of_owner: defaultdict[str, list[Pod]] = defaultdict(list)

@@ -12,7 +12,8 @@
 * ``cluster``: what concerns objects of all kinds, such as garbage collection and quotas
 
 Controllers share ``expectations`` (writes that the cache does not show yet), ``gathering`` and ``pacing`` (delayed
-reconciles), ``bulk_writes``, ``indexes``, ``ownership`` and ``workload_objects``.
+reconciles), ``cluster_time`` (the ages of timestamps), ``bulk_writes``, ``indexes``, ``ownership`` and
+``workload_objects``.
 
 A replica's options are in ``controller_choice`` (which controllers run) and ``autoscaler_settings``.
 """

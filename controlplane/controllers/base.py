@@ -8,6 +8,8 @@ Invariants:
   does not learn which event caused the call, and it may be called when there is nothing to do.
 - A controller keeps no knowledge from one term to the next that the cluster does not store. Each term starts with
   ``on_lead`` and a reconcile of all ``keys()``.
+- A limit counts from a stored timestamp of ``Controller.time``, which also tells its age. So the limit goes on in the
+  next term, and does not depend on the wall clock.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from controlplane.base.rand import Rand
 from controlplane.client.caches import Cache, Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
 from controlplane.controllers.bulk_writes import BulkWrites
+from controlplane.controllers.cluster_time import ClusterTime
 from controlplane.controllers.pacing import Pacing
 from controlplane.kube.objects import queue_key
 
@@ -43,6 +46,8 @@ class Environment:
     rand: Rand
     kinds: KindSource = field(default_factory=TypedKinds)
     bulk: BulkWrites = field(default_factory=BulkWrites)
+    #: None gives each controller a time of its own, which is not stored.
+    time: ClusterTime | None = None
 
 
 class Controller:
@@ -63,6 +68,7 @@ class Controller:
 
     def __init__(self, env: Environment) -> None:
         self.env = env
+        self.time = env.time or ClusterTime(env.clock)
         self.pacing = Pacing(env.clock)
         self._sink: Callable[[str, float], None] | None = None
         #: Key → when it was enqueued and its delay, the newest last.

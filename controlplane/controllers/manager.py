@@ -26,6 +26,7 @@ from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient
 from controlplane.client.workqueue import WorkQueue
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.cluster_time import ClusterTime
 from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.controllers.indexes import add_indexes
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -59,6 +60,7 @@ class ControllerManager:
         marks: tells other processes which object is being reconciled, and knows which objects are quarantined.
         is_large: whether the cluster is so large that the first pass of a term must wait for a moment.
         paces: whether objects with expensive reconciles rest between them (``pacing``).
+        time: the time that the controllers share. None: a time that is not stored.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class ControllerManager:
         choice: ControllerChoice | None = None,
         is_large: Callable[[], bool] = lambda: False,
         paces: bool = False,
+        time: ClusterTime | None = None,
     ) -> None:
         self._paces = paces
         self._is_large = is_large
@@ -84,7 +87,8 @@ class ControllerManager:
         self._clock = clock
         self._client = FencedClient(client, self._fenced_off)
         indexes(caches)
-        env = Environment(self._client, caches, events, clock, rand, kinds or TypedKinds())
+        time = time or ClusterTime(clock)
+        env = Environment(self._client, caches, events, clock, rand, kinds or TypedKinds(), time=time)
         choice = choice or ControllerChoice()
         self._controllers = [one for make in factories if choice.includes((one := make(env)).name)]
         self._queues: dict[str, WorkQueue[str]] = {c.name: WorkQueue(c.name, clock) for c in self._controllers}

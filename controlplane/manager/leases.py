@@ -7,6 +7,8 @@ refuses the writes of that manager since the new one was appointed.
 A kube-controller-manager takes over as soon as it is started: a manager holds that Lease for a shorter time than it
 takes to renew it. The Lease of the scheduler does not expire, because a kube-scheduler is often started for another
 profile only, and then pods would lose their default scheduler.
+
+The Lease of the controllers also carries the record of their time (``controllers.cluster_time``) to the next manager.
 """
 
 from __future__ import annotations
@@ -19,17 +21,21 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first, until_tick_s
 from controlplane.base.formats.times import time_s
+from controlplane.base.rand import Rand
 from controlplane.client.fenced import FencedClient, NotLeadingError
+from controlplane.client.informer import Informer
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
+from controlplane.client.typed import TypedClient
+from controlplane.controllers.cluster_time import RECORD_ANNOTATION, RECORD_EVERY_S, RECORD_LEASE, ClusterTime
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["CONTROLLERS", "SCHEDULER", "work_while_held"]
+__all__ = ["CONTROLLERS", "SCHEDULER", "follow_time", "work_while_held"]
 
 log = logging.getLogger("quarterdeck.leases")
 
-CONTROLLERS: Final = "kube-controller-manager"
+CONTROLLERS: Final = RECORD_LEASE
 SCHEDULER: Final = "kube-scheduler"
 
 _LEASE: Final = KindInfo(
@@ -44,7 +50,7 @@ _DURATION_S: Final = 15
 #: For each of our Leases: its duration, the time between two renewals, and the time between two reads. The scheduler's
 #: Lease outlasts a failed renewal. Kubernetes' program must read the same Lease of the controllers twice before it
 #: takes it, and reads it at least every 4.4 s.
-_TIMES_S: Final = {SCHEDULER: (20, 10.0, 5.0), CONTROLLERS: (1, 60.0, 1.0)}
+_TIMES_S: Final = {SCHEDULER: (20, 10.0, 5.0), CONTROLLERS: (1, RECORD_EVERY_S, 1.0)}
 _LOOK_S: Final = 1.0
 #: The clocks of two machines may differ by this time. If a Lease expired longer ago, the manager does not wait for it.
 _CLOCKS_DIFFER_S: Final = 60.0
@@ -57,6 +63,7 @@ async def work_while_held(
     clock: Clock,
     work: Callable[[], Coroutine[Any, Any, None]],
     awaited: set[str] | None = None,
+    time: ClusterTime | None = None,
 ) -> None:
     """Run ``work`` whenever no program of Kubernetes holds the Lease, until cancelled.
 
@@ -65,20 +72,42 @@ async def work_while_held(
         holder: describes this process. The Lease shows it.
         work: does the work, until cancelled.
         awaited: contains ``name`` while this function waits for the Lease.
+        time: the time that this Lease records, if any.
     """
     awaited = set() if awaited is None else awaited
-    lease = _Lease(name, client, _OURS + holder, clock)
+    lease = _Lease(name, client, _OURS + holder, clock, time)
     while True:
         awaited.add(name)
         try:
             await lease.wait_until_free()
+            awaited.discard(name)
+            await run_until_first(work(), lease.keep())
         finally:
             awaited.discard(name)
-        await run_until_first(work(), lease.keep())
+            if time is not None:
+                time.is_recorded = False
+
+
+async def follow_time(time: ClusterTime, client: TypedClient, clock: Clock, rand: Rand) -> None:
+    """Adopt the records of other managers as soon as they are written, until cancelled."""
+
+    def adopt(_old: api_pb2.Unstructured | None, lease: api_pb2.Unstructured | None) -> None:
+        if not time.is_recorded:  # otherwise this manager writes the records, and the event may be outdated
+            time.adopt(_record_in(lease))
+
+    selector = f"metadata.name={CONTROLLERS}"
+    informer = Informer(client, _LEASE, namespace=_NAMESPACE, field_selector=selector, clock=clock, rand=rand)
+    informer.on_change(adopt)
+    await informer.run()
+
+
+def _record_in(lease: api_pb2.Unstructured | None) -> str:
+    return "" if lease is None else lease.metadata.annotations.get(RECORD_ANNOTATION, "")
 
 
 class _Lease:
-    def __init__(self, name: str, client: FencedClient, identity: str, clock: Clock) -> None:
+    def __init__(self, name: str, client: FencedClient, identity: str, clock: Clock, time: ClusterTime | None) -> None:
+        self._time = time
         self._name = name
         self._client = client
         self._identity = identity
@@ -98,6 +127,7 @@ class _Lease:
             else:
                 holder = self._foreign_holder(lease)
                 if not holder:
+                    await self._take_over_time(lease)
                     return
                 if holder != told:
                     log.warning(
@@ -105,6 +135,19 @@ class _Lease:
                     )
                     told = holder
             await self._clock.sleep(_LOOK_S)
+
+    async def _take_over_time(self, lease: api_pb2.Unstructured | None) -> None:
+        """Continue the time of the last manager. If this machine's clock differs, record that before any work, so that
+        the first timestamps already follow this clock."""
+        if self._time is None:
+            return
+        self._time.adopt(_record_in(lease))
+        self._time.is_recorded = True
+        if self._time.has_jumped:
+            try:
+                await self._renew(lease)
+            except ApiError as error:
+                log.info("event=lease_not_renewed lease=%s reason=%s", self._name, error)
 
     async def keep(self) -> None:
         """Hold the Lease, and return when a program of Kubernetes has taken it."""
@@ -115,7 +158,8 @@ class _Lease:
                 if self._foreign_holder(lease):
                     log.warning("event=lease_taken lease=%s", self._name)
                     return
-                if self._clock.monotonic() >= due_s - self._read_s / 2:  # timers are not exact
+                is_due = self._clock.monotonic() >= due_s - self._read_s / 2  # timers are not exact
+                if is_due or (self._time is not None and self._time.has_jumped):
                     await self._renew(lease)
                     due_s = self._clock.monotonic() + until_tick_s(self._clock, self._renew_s)
             except ConflictError, AlreadyExistsError:
@@ -166,8 +210,12 @@ class _Lease:
             spec |= {"acquireTime": now, "leaseTransitions": transitions}
         spec |= {"holderIdentity": self._identity, "leaseDurationSeconds": self._duration_s, "renewTime": now}
         set_fields(changed, fields)
+        if self._time is not None:
+            changed.metadata.annotations[RECORD_ANNOTATION] = self._time.record()
         if lease is None:
             changed.metadata.name, changed.metadata.namespace = self._name, _NAMESPACE
             await self._client.create(changed)
         else:
             await self._client.update(changed)
+        if self._time is not None:
+            self._time.adopt(_record_in(changed))

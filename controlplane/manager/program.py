@@ -43,6 +43,7 @@ __all__ = ["Manager", "ManagerSettings"]
 log = logging.getLogger("quarterdeck.manager")
 
 _CHECK_S = 0.5
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NOT_STOPPED = "the work of its last appointment did not stop"
 _NOT_RUNNING = "its controllers or its scheduler did not run"
 
@@ -213,6 +214,7 @@ class Manager:
             pod_autoscaler=self._settings.pod_autoscaler,
             tls_files=self._settings.tls_files,
             name=self._settings.name,
+            machine=_machine(self._settings.name),
             clock=self._clock,
             rand=self._rand,
         )
@@ -241,6 +243,11 @@ class Manager:
                 works = self._appointment.id not in ("", self._fenced_off)
                 role = work(self._appointment) if works else standby.follow()
                 await run_until_first(role, self._appointment_changed.wait())
+
+
+def _machine(name: str) -> str:
+    """Name the monotonic clock of this machine. Copies of a running virtual machine share the id of its boot."""
+    return f"{name}/{_BOOT_ID.read_text().strip()}" if _BOOT_ID.exists() else ""
 
 
 class _StandbyMetrics(CollectorRegistry):

@@ -28,13 +28,14 @@ from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.backups.gateway import GatewayProcess
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.cluster.state_metrics import ObjectMetrics
+from controlplane.controllers.cluster_time import ClusterTime
 from controlplane.controllers.controller_choice import ControllerChoice
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.network.load_balancer import NodeLoadBalancer
 from controlplane.controllers.storage.volumes import NodeCalls, VolumeController
 from controlplane.controllers.workloads.podautoscaler import PodAutoscaler, Usage
 from controlplane.controllers.workloads.podautoscaler_metrics import ReadExtension
-from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
+from controlplane.manager.leases import CONTROLLERS, SCHEDULER, follow_time, work_while_held
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rebalance.controller import Rebalancer
@@ -68,6 +69,7 @@ class Workers:
         pod_autoscaler: the settings of that controller. None: the defaults.
         tls_files: see GatewayProcess.
         name: name of the replica. The Leases show it.
+        machine: see ClusterTime.
 
     Raises:
         ConfigError: there is no such cloud provider.
@@ -94,6 +96,7 @@ class Workers:
         pod_autoscaler: AutoscalerSettings | None = None,
         tls_files: Sequence[Path] = (),
         name: str,
+        machine: str = "",
         clock: Clock,
         rand: Rand,
     ) -> None:
@@ -118,9 +121,11 @@ class Workers:
         self._client = client
         self._name = name
         self._clock = clock
+        self._rand = rand
+        self._time = ClusterTime(clock, machine)
         self.controllers = ControllerManager(
             client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice,
-            is_large=lambda: len(caches.of(Pod).list()) >= _LARGE_PODS, paces=True,
+            is_large=lambda: len(caches.of(Pod).list()) >= _LARGE_PODS, paces=True, time=self._time,
         )  # fmt: skip
         #: The controllers and the scheduler, by the name of their Lease.
         self._parts: dict[str, ControllerManager | Scheduler] = {CONTROLLERS: self.controllers}
@@ -130,7 +135,9 @@ class Workers:
         self._cloud: CloudOfLeader | None = None
         if cloud[0]:
             provider = load_provider(cloud[0])
-            self._cloud = CloudOfLeader(lambda: provider(cloud[1]), client, caches, events=events, clock=clock)
+            self._cloud = CloudOfLeader(
+                lambda: provider(cloud[1]), client, caches, events=events, clock=clock, time=self._time
+            )
         #: A collector of metrics about the objects in the caches.
         self.metrics = ObjectMetrics(caches, leading)
 
@@ -150,7 +157,8 @@ class Workers:
     async def run(self) -> None:
         """Run until cancelled. If a controller or the scheduler fails outside the work on a single object, its
         exception is raised."""
-        await run_until_first(*(one.run() for one in self._parts.values()))
+        following = follow_time(self._time, self._client, self._clock, self._rand)
+        await run_until_first(following, *(one.run() for one in self._parts.values()))
 
     async def run_term(self, fence: api_pb2.Fence) -> None:
         """Work whenever no program of Kubernetes does this work. Every write compares this fence. Return when the store
@@ -162,10 +170,11 @@ class Workers:
         holder = f"{self._name}/{fence.mod_revision}"
         for part in self._parts.values():
             part.on_fenced = fenced_off.set
-        work = [
-            work_while_held(lease, client, holder, self._clock, partial(_work, part, fence), self._awaited_leases)
-            for lease, part in self._parts.items()
-        ]
+        work = []
+        for lease, part in self._parts.items():
+            time = self._time if lease == CONTROLLERS else None
+            lead = partial(_work, part, fence)
+            work.append(work_while_held(lease, client, holder, self._clock, lead, self._awaited_leases, time))
         if self._cloud is not None:
             work.append(_work(self._cloud, fence))
         await run_until_first(*work, fenced_off.wait())

@@ -231,7 +231,7 @@ class Rebalancer(Controller):
         deadline_s = min(deployment.spec.progressDeadlineSeconds or _DEADLINE_S_MAX, _DEADLINE_S_MAX)
         if sum(one.restartCount for one in containers) >= _RESTARTS_MAX:
             return "; ".join((f"crashes on {target}", *troubles))
-        if self._now_s() > new.metadata.creationTimestamp.seconds + deadline_s:
+        if self.time.age_s(new.metadata.creationTimestamp.seconds) > deadline_s:
             return "; ".join((f"is not ready on {target} after {deadline_s} s", *troubles))
         return ""
 

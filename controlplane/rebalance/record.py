@@ -47,13 +47,17 @@ class MoveRecord:
         return json.dumps(asdict(self))
 
     def allows_move(self, replicas: int, now_s: int) -> bool:
-        """Whether the pause after a failure is over, and the moves of this hour are not used up."""
+        """Whether the pause after a failure is over, and the moves of this hour are not used up. A time that is far in
+        the future is unknown, and delays nothing."""
         pause_s = min(_PAUSE_S_MAX, _PAUSE_S << min(self.failures - 1, 10)) if self.failures else 0
-        is_used_up = now_s < self.since_s + _WINDOW_S and self.moves >= max(_MOVES_MIN, replicas)
-        return now_s >= self.failed_s + pause_s and not is_used_up
+        is_used_up = self._is_in_window(now_s) and self.moves >= max(_MOVES_MIN, replicas)
+        return abs(now_s - self.failed_s) >= pause_s and not is_used_up
+
+    def _is_in_window(self, now_s: int) -> bool:
+        return abs(now_s - self.since_s) < _WINDOW_S
 
     def with_move(self, now_s: int) -> Self:
-        if now_s < self.since_s + _WINDOW_S:
+        if self._is_in_window(now_s):
             return replace(self, moves=self.moves + 1)
         return replace(self, moves=1, since_s=now_s)
 

@@ -34,6 +34,8 @@ _GROUP: Final = "X-Remote-Group"
 _EXTRA: Final = "X-Remote-Extra-"
 #: The certificate is replaced after this time, a year before it expires.
 _USED_MS: Final = (CA_DAYS - 365) * 86_400_000
+#: A certificate is valid from this time before its creation.
+_EARLY_MS: Final = 300_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +67,13 @@ class FrontProxy:
         self._clock = clock
 
     async def certificate(self) -> FrontProxyCertificate:
-        """Return the certificate. Create it if it is missing, damaged or old. Raises ApiError."""
+        """Return the certificate. Create it if it is missing, damaged, old or not valid yet. Raises ApiError."""
         local = True  # an existing certificate needs no quorum
         while True:
             with kv_errors():
                 found = (await self._store.kv.range(RangeRequest(key=_KEY, serializable=local))).kvs
             stored, now_ms = _parsed(found[0].value) if found else None, self._clock.wall_ms()
-            if stored is not None and now_ms - stored.created_ms < _USED_MS:
+            if stored is not None and -_EARLY_MS <= now_ms - stored.created_ms < _USED_MS:
                 return stored
             if not local:  # if another replica is faster, the next round reads its certificate
                 await self._store.commit({_KEY: found[0].mod_revision if found else 0}, [put_op(_KEY, _new(now_ms))])

@@ -139,9 +139,7 @@ class CertificateRequestSweeper(Controller):
         request = self._requests.get(name, namespace)
         if request is None or request.metadata.HasField("deletionTimestamp"):
             return None
-        left_s: int = (
-            request.metadata.creationTimestamp.seconds + _REQUEST_LIFETIME_S - self.env.clock.wall_ms() // 1000
-        )
+        left_s = _REQUEST_LIFETIME_S - self.time.age_s(request.metadata.creationTimestamp.seconds)
         if left_s > 0:
             return left_s
         await self.env.client.discard(self._kind, request.metadata)

@@ -1,6 +1,8 @@
 """Read the Leases of all nodes for the lifecycle controllers, and renew the Leases of agents that send heartbeats.
 
 Agents have sessions and need no Lease. But Kubernetes' node lifecycle controller and monitoring tools know only Leases.
+
+The manager's Lease is read too, because the lifecycle controller needs the ages of the manager's timestamps.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ from controlplane.base.clock import until_tick_s
 from controlplane.base.timing.default_timeouts import LEASE_RENEWAL_S
 from controlplane.client.interface import ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.cluster_time import RECORD_ANNOTATION, RECORD_LEASE
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, is_heard
+from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["LeaseRenewal"]
@@ -50,12 +55,19 @@ class LeaseRenewal(Controller):
         try:
             await self._leases.read()
             await self._renew()
+            await self._read_time()
         except FencedError:
             raise
         except ApiError as error:
             # The back-off of the queue would also delay the reads.
             log.info("event=leases_not_renewed reason=%s", error)
         return until_tick_s(self.env.clock, _READ_S)
+
+    async def _read_time(self) -> None:
+        lease = await self.env.client.find(info_of(Lease).as_type, RECORD_LEASE, namespace="kube-system")
+        record = "" if lease is None else lease.metadata.annotations.get(RECORD_ANNOTATION, "")
+        self.time.adopt(record)
+        self.time.is_recorded = bool(record)
 
     async def _renew(self) -> None:
         now_s = self.env.clock.monotonic()

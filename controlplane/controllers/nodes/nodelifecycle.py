@@ -26,6 +26,7 @@ from controlplane.base.event_loop.cooperative import Parts, run_cooperatively
 from controlplane.base.timing.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.cluster_time import past_grace_s
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.nodes import nodelifecycle_metrics as metrics
 from controlplane.controllers.nodes.node_writes import Job, NodeWrites
@@ -48,6 +49,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
 )
 from controlplane.controllers.nodes.one_copy import read_one_copy
 from controlplane.controllers.nodes.pod_readiness import mark_unreachable
+from controlplane.controllers.nodes.taint_times import with_earlier_silence
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, node_is_simulated, queue_key
 from controlplane.kube.pod_mobility import with_lost_mark
@@ -251,9 +253,9 @@ class NodeLifecycle(Controller):
         return judge(contact, self.env.clock.monotonic(), self._config)
 
     def _verdict_for_pods(self, name: str) -> NodeVerdict:
-        """Like :meth:`_verdict`, but the silence counts only since the control plane was last cut off. Otherwise the
-        nodes that return last from a long outage would lose their pods at once."""
-        verdict = self._verdict(name)
+        """Like :meth:`_verdict`, but with the silence under earlier leaders. It counts only since the control plane was
+        last cut off. Otherwise the nodes that return last from a long outage would lose their pods at once."""
+        verdict = with_earlier_silence(self._verdict(name), self._nodes.get(name), self.time.age_s)
         if self._cut_off_s is None:
             return verdict
         connected_for_s = self.env.clock.monotonic() - self._cut_off_s
@@ -313,7 +315,9 @@ class NodeLifecycle(Controller):
         return [pod for pod in self._pods.by_index(BY_NODE, name) if self._fate(pod, verdict) is not PodFate.STAYS]
 
     def _fate(self, pod: Pod, verdict: NodeVerdict) -> PodFate:
-        return fate_of(pod, verdict, self._may_move, self.env.clock.wall_ms())
+        # The time of the clock that has set the deletion timestamp, if the pod has one.
+        now_s = pod.metadata.deletionTimestamp.seconds + past_grace_s(pod.metadata, self.time.age_s)
+        return fate_of(pod, verdict, self._may_move, int(1000 * now_s))
 
     def _may_move(self, pod: Pod) -> bool:
         """Whether the node selection of a pod allows another node. The answer is kept until the next search for

@@ -82,12 +82,13 @@ class CronJobController(Controller):
         cron_job = self._cron_jobs.get(key)
         if cron_job is None:
             return None
+        now_s = self.env.clock.wall_ms() / 1000
         if not cron_job.metadata.HasField("deletionTimestamp"):
-            await self._note_schedule(cron_job)
+            await self._note_schedule(cron_job, now_s)
         stored = CronJobStatus()
         stored.CopyFrom(cron_job.status)
         jobs = await self._jobs_of(cron_job)
-        status, active = observe(cron_job, jobs)
+        status, active = observe(cron_job, jobs, now_s)
         cron_job.status.CopyFrom(status)
         next_s, failure = None, None
         try:
@@ -98,7 +99,7 @@ class CronJobController(Controller):
             await self._cron_jobs.write_status(cron_job)
             self._report_ended(cron_job, stored, jobs)
         # Until the status is stored, only these Jobs show that their starts have happened.
-        for job in surplus(cron_job, jobs):
+        for job in surplus(cron_job, jobs, now_s):
             await self._delete(cron_job, job, "Deleted job")
         if failure is not None:
             raise failure  # retried with back-off
@@ -116,13 +117,13 @@ class CronJobController(Controller):
                 message = f"Saw completed job: {reference.name}, condition: {result}"
                 self.env.events.event(cron_job, "Normal", "SawCompletedJob", message)
 
-    async def _note_schedule(self, cron_job: CronJob) -> None:
+    async def _note_schedule(self, cron_job: CronJob, now_s: float) -> None:
         """Store when the CronJob got its current schedule, so that the next leader does not make up for earlier
         starts."""
         meta = cron_job.metadata
         stored = meta.annotations.get(SCHEDULE_SINCE, "")
         before = stored or self._schedules.get(meta.uid, "")
-        since = schedule_since(cron_job, before, self.env.clock.wall_ms() / 1000)
+        since = schedule_since(cron_job, before, now_s)
         if since != stored:
             await self._cron_jobs.annotate(cron_job, SCHEDULE_SINCE, since)
         self._schedules[meta.uid] = since

@@ -39,17 +39,28 @@ SCHEDULE_SINCE: Final = "quarterdeck.dev/schedule-since"
 SCHEDULED_AT: Final = "batch.kubernetes.io/cronjob-scheduled-timestamp"
 #: Number of missed starts above which users get a warning.
 _MISSED_MAX: Final = 100
+#: The clocks of two machines may differ by this time. A manager whose clock is behind by less repeats no start.
+_CLOCKS_DIFFER_S: Final = 240
+#: If the last start is unknown, only a start that became due within this time counts.
+_JUST_DUE_S: Final = 60
 
 
-def observe(cron_job: CronJob, jobs: Sequence[Job]) -> tuple[CronJobStatus, list[Job]]:
+def _is_in_future(stamp_s: int, now_s: float) -> bool:
+    """Whether a stored time comes from a clock that was ahead. Such a time is unknown."""
+    return stamp_s > now_s + _CLOCKS_DIFFER_S
+
+
+def observe(cron_job: CronJob, jobs: Sequence[Job], now_s: float) -> tuple[CronJobStatus, list[Job]]:
     """The current status, and the scheduled Jobs that are running."""
     status = CronJobStatus()
     status.CopyFrom(cron_job.status)
     active = [job for job in jobs if not is_finished(job) and MANUAL not in job.metadata.annotations]
     del status.active[:]
     status.active.extend(reference_to(job) for job in active)
-    succeeded = max((j.status.completionTime.seconds for j in jobs if condition_of(j.status, "Complete")), default=0)
-    if succeeded > status.lastSuccessfulTime.seconds:
+    completions_s = (job.status.completionTime.seconds for job in jobs if condition_of(job.status, "Complete"))
+    succeeded = max((at_s for at_s in completions_s if not _is_in_future(at_s, now_s)), default=0)
+    stored_s = status.lastSuccessfulTime.seconds
+    if succeeded > stored_s or (succeeded and _is_in_future(stored_s, now_s)):
         status.lastSuccessfulTime.seconds = succeeded
     return status, active
 
@@ -85,7 +96,7 @@ class DueStart:
 
 
 def schedule_since(cron_job: CronJob, before: str, now_s: float) -> str:
-    """The value of the annotation :data:`SCHEDULE_SINCE`.
+    """The value of the annotation :data:`SCHEDULE_SINCE`. If its time is in the future, the schedule counts as set now.
 
     Args:
         cron_job: the CronJob with its current schedule.
@@ -93,27 +104,34 @@ def schedule_since(cron_job: CronJob, before: str, now_s: float) -> str:
         now_s: the time, in seconds since 1970.
     """
     schedule = f"{cron_job.spec.timeZone or 'UTC'} {cron_job.spec.schedule}"
+    since_s = _since_s(cron_job, before)
+    if _is_in_future(since_s, now_s):
+        return f"{time_text(int(now_s))} {schedule}"
     if before.partition(" ")[2] == schedule:
         return before
-    return f"{time_text(int(now_s) if before else cron_job.metadata.creationTimestamp.seconds)} {schedule}"
+    return f"{time_text(int(now_s) if before else since_s)} {schedule}"
 
 
-def _since_s(cron_job: CronJob) -> int:
+def _since_s(cron_job: CronJob, annotation: str) -> int:
     """When the schedule of the CronJob was set, in seconds since 1970."""
-    text = cron_job.metadata.annotations.get(SCHEDULE_SINCE, "").partition(" ")[0]
     try:
-        return parse_time(text).seconds
-    except ValueError:  # a user changed the annotation
-        return 0
+        return parse_time(annotation.partition(" ")[0]).seconds
+    except ValueError:  # the annotation is missing, or a user changed it
+        return cron_job.metadata.creationTimestamp.seconds
 
 
 def decide_start(cron_job: CronJob, schedule: Schedule, now_s: float) -> DueStart:
     """The latest start that is due. Starts from before the current schedule was set, or before the last start, do not
     count."""
-    since_s = cron_job.status.lastScheduleTime.seconds or cron_job.metadata.creationTimestamp.seconds
-    since_s = max(since_s, _since_s(cron_job))
+    since_s = _since_s(cron_job, cron_job.metadata.annotations.get(SCHEDULE_SINCE, ""))
+    last_s = cron_job.status.lastScheduleTime.seconds or cron_job.metadata.creationTimestamp.seconds
+    is_known = not _is_in_future(last_s, now_s)
+    if is_known:
+        since_s = max(since_s, last_s)
     if isinstance(schedule, Interval):
         schedule = replace(schedule, since_s=since_s)
+    if not is_known:
+        since_s = max(since_s, int(now_s) - _JUST_DUE_S)
     next_s = schedule.after(now_s)
     at_s = schedule.until(now_s)
     if at_s is None or at_s <= since_s:
@@ -149,8 +167,8 @@ def new_job(cron_job: CronJob, schedule: Schedule, at_s: int) -> Job:
     return job
 
 
-def surplus(cron_job: CronJob, jobs: Sequence[Job]) -> list[Job]:
-    """Finished Jobs beyond the history limits, the oldest first."""
+def surplus(cron_job: CronJob, jobs: Sequence[Job], now_s: float) -> list[Job]:
+    """Finished Jobs beyond the history limits, the oldest first. A Job that started in the future counts as oldest."""
     found: list[Job] = []
     for type_, limit in (
         ("Complete", cron_job.spec.successfulJobsHistoryLimit),
@@ -160,5 +178,6 @@ def surplus(cron_job: CronJob, jobs: Sequence[Job]) -> list[Job]:
             job for job in jobs if condition_of(job.status, type_) and not job.metadata.HasField("deletionTimestamp")
         ]
         ended.sort(key=lambda job: (job.status.startTime.seconds, job.metadata.name))
+        ended.sort(key=lambda job: not _is_in_future(job.status.startTime.seconds, now_s))
         found += ended[: max(0, len(ended) - limit)]
     return found

@@ -45,7 +45,7 @@ class DaemonSetController(Controller):
         self._nodes = env.caches.of(Node)
         self._control = PodControl(env)
         self._revisions = Revisions(env)
-        self._ready = ReadyTimes(env.clock)
+        self._ready = ReadyTimes(env.clock, self.time.age_s)
         self._node_count = 0
         self._sets.cache.on_change(self._set_changed)
         self._pods.on_change(self._pod_changed)
@@ -109,7 +109,7 @@ class DaemonSetController(Controller):
             pods,
             node_is_up=self._node_is_up,
             ready_for_s=self._ready.for_s,
-            now_s=self.env.clock.wall_ms() // 1000,
+            age_s=self.time.age_s,
         )
         step = await run_cooperatively(parts, self.env.clock)
         if daemon_set.status.observedGeneration != daemon_set.metadata.generation:

@@ -12,6 +12,7 @@ from typing import Final
 
 from controlplane.api.rules.apps import template_generation
 from controlplane.base.event_loop.cooperative import Parts
+from controlplane.controllers.cluster_time import Age
 from controlplane.controllers.nodes.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.controllers.workloads.replicaset_decide import pod_of
 from controlplane.controllers.workloads.revisions import HASH_LABEL
@@ -133,7 +134,7 @@ def decide(
     *,
     node_is_up: Callable[[str], bool],
     ready_for_s: Callable[[Pod], float],
-    now_s: int,
+    age_s: Age,
 ) -> Parts[DaemonStep]:
     """Decide the next step for a DaemonSet that is not being deleted. Yields for each node, so that other tasks can
     run.
@@ -143,7 +144,7 @@ def decide(
         pods: the pods that the DaemonSet owns.
         node_is_up: whether a node sends heartbeats.
         ready_for_s: for how many seconds a pod has been ready.
-        now_s: the current time in seconds since 1970.
+        age_s: tells the age of a stored timestamp.
     """
     status = DaemonSetStatus(
         observedGeneration=daemon_set.metadata.generation,
@@ -189,7 +190,7 @@ def decide(
         yield
         here = sorted(by_node.pop(node.metadata.name, []), key=lambda pod: _seniority(pod, revision))
         wanted, may_stay = fits(template, node)
-        running = _tidy(step, here, now_s)
+        running = _tidy(step, here, age_s)
         # A node that would refuse a new pod keeps its old one, and the rollout stays incomplete.
         refuses = wanted and bool(refusal_on(node, demands))
         if refuses:
@@ -221,7 +222,7 @@ def decide(
     return step
 
 
-def _tidy(step: DaemonStep, pods: Sequence[Pod], now_s: int) -> list[Pod]:
+def _tidy(step: DaemonStep, pods: Sequence[Pod], age_s: Age) -> list[Pod]:
     """The active pods of a node. Finished pods are deleted after a short delay."""
     running: list[Pod] = []
     for pod in pods:
@@ -229,8 +230,8 @@ def _tidy(step: DaemonStep, pods: Sequence[Pod], now_s: int) -> list[Pod]:
             continue
         if not pod_is_finished(pod):
             running.append(pod)
-        elif (left_s := pod.metadata.creationTimestamp.seconds + _FAILED_AGE_S - now_s) > 0:
-            step.again_in(min(left_s, _FAILED_AGE_S))
+        elif (left_s := _FAILED_AGE_S - age_s(pod.metadata.creationTimestamp.seconds)) > 0:
+            step.again_in(left_s)
         else:
             step.delete.append(pod)
     return running

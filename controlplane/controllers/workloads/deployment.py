@@ -2,7 +2,7 @@
 ``deployment_status_decide`` make the decisions.
 
 Between reconciles it remembers only when each rollout last made progress, measured by the monotonic clock of this
-process. A new leader starts counting from zero, so it never reports an exceeded progress deadline too early.
+process. A new manager continues from the ``lastUpdateTime`` of the condition Progressing.
 """
 
 from __future__ import annotations
@@ -234,12 +234,14 @@ class DeploymentController(Controller):
         """Write the status if it changed. Returns the number of seconds until the progress deadline must be checked."""
         now = self.env.clock.monotonic()
         uid = deployment.metadata.uid
-        progress_at = self._progress_at.setdefault(uid, now)
+        if uid not in self._progress_at:
+            self._progress_at[uid] = now - self._stored_progress_age_s(deployment)
+        progress_at = self._progress_at[uid]
         status = decide_status(
             deployment,
             rollout.new,
             rollout.old,
-            now_s=self.env.clock.wall_ms() // 1000,
+            now_s=int(self.time.now_s()),
             progress_age_s=now - progress_at,
             created=created,
             failure=failure,
@@ -258,6 +260,13 @@ class DeploymentController(Controller):
         if condition.reason == "NewReplicaSetAvailable" or deployment.metadata.HasField("deletionTimestamp"):
             return None
         return max(0.1, progress_at + limit_s - now)
+
+    def _stored_progress_age_s(self, deployment: Deployment) -> float:
+        """Seconds since an earlier manager saw progress. Timestamps lack the fraction of their second."""
+        condition = condition_of(deployment.status, "Progressing")
+        if condition is None or not condition.lastUpdateTime.seconds:
+            return 0.0
+        return max(0.0, self.time.age_s(condition.lastUpdateTime.seconds) - 1)
 
 
 def _progressed(before: DeploymentStatus, after: DeploymentStatus) -> bool:

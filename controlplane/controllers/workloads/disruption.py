@@ -91,7 +91,7 @@ class DisruptionController(Controller):
         now_s, recheck_s = self.env.clock.wall_ms() // 1000, None
         try:
             replicas = await self._replicas(budget, pods) if counts_replicas(budget.spec) else 0
-            recheck_s = count(budget, pods, replicas, now_s)
+            recheck_s = count(budget, pods, replicas, now_s, self.time.age_s)
         except (NotScalableError, ApiError) as error:
             said = f"Failed to calculate the number of expected pods: {error}"
             self.env.events.event(budget, "Warning", "CalculateExpectedPodCountFailed", said)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from controlplane.api.rules.policy import set_disruption_allowed
+from controlplane.controllers.cluster_time import Age, ages_at
 from controlplane.controllers.workloads.rollout_decide import resolve_count
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -22,13 +23,16 @@ def counts_replicas(spec: PodDisruptionBudgetSpec) -> bool:
     return spec.HasField("maxUnavailable") or (spec.HasField("minAvailable") and spec.minAvailable.type == 1)
 
 
-def count(budget: PodDisruptionBudget, pods: Sequence[Pod], replicas: int, now_s: int) -> float | None:
+def count(
+    budget: PodDisruptionBudget, pods: Sequence[Pod], replicas: int, now_s: int, age_s: Age | None = None
+) -> float | None:
     """Update the status of the budget. ``replicas`` is the number of pods that should exist, if the budget depends on
-    it.
+    it. ``age_s`` tells the age of a stored timestamp, by default from ``now_s``.
 
     Returns:
         Seconds until the oldest eviction in progress counts as failed, or None if there is none.
     """
+    age_s = age_s or ages_at(now_s)
     spec, status = budget.spec, PodDisruptionBudgetStatus()
     if spec.HasField("maxUnavailable"):
         expected = replicas
@@ -45,7 +49,7 @@ def count(budget: PodDisruptionBudget, pods: Sequence[Pod], replicas: int, now_s
         name = pod.metadata.name
         if name in budget.status.disruptedPods:
             since = budget.status.disruptedPods[name]
-            if since.seconds + _DELETION_S > now_s:
+            if age_s(since.seconds) < _DELETION_S:
                 status.disruptedPods[name].CopyFrom(since)
                 continue
         healthy += pod_is_ready(pod)
@@ -55,7 +59,7 @@ def count(budget: PodDisruptionBudget, pods: Sequence[Pod], replicas: int, now_s
     status.observedGeneration = budget.metadata.generation
     set_disruption_allowed(status, budget.metadata.generation, now_s)
     budget.status.CopyFrom(status)
-    return min((since.seconds + _DELETION_S - now_s for since in status.disruptedPods.values()), default=None)
+    return min((_DELETION_S - age_s(since.seconds) for since in status.disruptedPods.values()), default=None)
 
 
 def fail(budget: PodDisruptionBudget, why: str, now_s: int) -> None:

@@ -184,7 +184,8 @@ class JobController(Controller):
         if not await self._count(job, pods, ended, stored):
             return None
         around = self._control.surroundings(job.metadata.namespace, self._pods, self._nodes)
-        step = await run_cooperatively(decide(job, pods, self._now_s(), seen=seen, around=around), self.env.clock)
+        deciding = decide(job, pods, int(self.time.now_s()), seen=seen, around=around, age_s=self.time.age_s)
+        step = await run_cooperatively(deciding, self.env.clock)
         if (step.stop or step.give_up) and step.status.conditions != stored.conditions:
             # Store the condition before deleting pods, or the next leader would not know why they have ended.
             job.status.CopyFrom(step.status)
@@ -200,9 +201,6 @@ class JobController(Controller):
             raise failure  # retried with back-off
         waits = [s for s in (step.recheck_s, self._control.expectations.wait_s(key)) if s is not None]
         return min(waits) if waits else None
-
-    def _now_s(self) -> int:
-        return self.env.clock.wall_ms() // 1000
 
     async def _act(self, key: str, job: Job, step: JobStep) -> Exception | None:
         await self._free_all([*step.give_up, *step.release])  # so that they do not count
@@ -226,7 +224,7 @@ class JobController(Controller):
         return failure
 
     async def _expire(self, job: Job) -> float | None:
-        left_s = None if job.metadata.HasField("deletionTimestamp") else expires_in_s(job, self._now_s())
+        left_s = None if job.metadata.HasField("deletionTimestamp") else expires_in_s(job, self.time.age_s)
         if left_s is None or left_s > 0:
             return left_s
         log.info("event=job_expired key=%s", queue_key(job))

@@ -11,6 +11,7 @@ from typing import Final
 from controlplane.api.rules.job_status import INDEXED, condition_of
 from controlplane.base.event_loop.cooperative import Parts
 from controlplane.base.timing.backoff import doubled
+from controlplane.controllers.cluster_time import Age, ages_at
 from controlplane.controllers.workloads.job_count_decide import (
     FINALIZER,
     INDEX,
@@ -49,12 +50,12 @@ def is_finished(job: Job) -> bool:
     return condition_of(job.status, "Complete") is not None or condition_of(job.status, "Failed") is not None
 
 
-def expires_in_s(job: Job, now_s: int) -> float | None:
+def expires_in_s(job: Job, age_s: Age) -> float | None:
     """Seconds until a finished Job must be deleted, or None if it has no ``ttlSecondsAfterFinished``."""
     ended = condition_of(job.status, "Complete") or condition_of(job.status, "Failed")
     if ended is None or not job.spec.HasField("ttlSecondsAfterFinished"):
         return None
-    return max(0.0, ended.lastTransitionTime.seconds + job.spec.ttlSecondsAfterFinished - now_s)
+    return max(0.0, job.spec.ttlSecondsAfterFinished - age_s(ended.lastTransitionTime.seconds))
 
 
 # -- decisions -------------------------------------------------------------------------------------------------------
@@ -85,7 +86,13 @@ class JobStep:
 
 
 def decide(
-    job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool, around: Surroundings = NO_SURROUNDINGS
+    job: Job,
+    pods: Sequence[Pod],
+    now_s: int,
+    *,
+    seen: bool,
+    around: Surroundings = NO_SURROUNDINGS,
+    age_s: Age | None = None,
 ) -> Parts[JobStep]:
     """Decide the next step of a Job that is not finished. Yields after each pass over its pods, so that other tasks can
     run.
@@ -96,7 +103,9 @@ def decide(
         now_s: the current time in seconds since 1970.
         seen: whether the cache shows all earlier writes. Only then may pods be created and deleted.
         around: the other pods and the nodes, for topology spread constraints.
+        age_s: tells the age of a stored timestamp. None: it is the difference to ``now_s``.
     """
+    age_s = age_s or ages_at(now_s)
     status = JobStatus()
     status.CopyFrom(job.status)
     step = JobStep(status, failures=last_failures(job, pods))
@@ -115,7 +124,7 @@ def decide(
     status.terminating = terminating
     uncounted = status.uncountedTerminatedPods
     yield
-    outcome = _outcome(job, step, pods, now_s)
+    outcome = _outcome(job, step, pods, age_s)
     yield
     if outcome is not None:
         _set(status, outcome, now_s)
@@ -128,10 +137,10 @@ def decide(
             _finish(status, outcome, now_s)
         return step
     if seen and not job.metadata.HasField("deletionTimestamp"):
-        yield from _manage(job, step, active, pods, now_s, around)
+        yield from _manage(job, step, active, pods, age_s, around)
         _tell_suspension(job, status, now_s)
     if job.spec.HasField("activeDeadlineSeconds") and status.HasField("startTime") and not job.spec.suspend:
-        left_s = float(status.startTime.seconds + job.spec.activeDeadlineSeconds - now_s)
+        left_s = job.spec.activeDeadlineSeconds - age_s(status.startTime.seconds)
         step.recheck_s = left_s if step.recheck_s is None else min(step.recheck_s, left_s)
     return step
 
@@ -152,7 +161,7 @@ def _succeeded(job: Job, status: JobStatus) -> int:
 # -- result of a Job -------------------------------------------------------------------------------------------------
 
 
-def _outcome(job: Job, step: JobStep, pods: Sequence[Pod], now_s: int) -> JobCondition | None:
+def _outcome(job: Job, step: JobStep, pods: Sequence[Pod], age_s: Age) -> JobCondition | None:
     """The condition ``SuccessCriteriaMet`` or ``FailureTarget`` with its reason, or None while the result is open."""
     spec, status = job.spec, step.status
     for type_ in ("SuccessCriteriaMet", "FailureTarget"):
@@ -169,7 +178,7 @@ def _outcome(job: Job, step: JobStep, pods: Sequence[Pod], now_s: int) -> JobCon
     if failed > spec.backoffLimit or _restarted_too_often(job, pods):
         return _failure("BackoffLimitExceeded", "Job has reached the specified backoff limit")
     has_deadline = spec.HasField("activeDeadlineSeconds") and not spec.suspend
-    if has_deadline and now_s - status.startTime.seconds >= spec.activeDeadlineSeconds:
+    if has_deadline and age_s(status.startTime.seconds) >= spec.activeDeadlineSeconds:
         return _failure("DeadlineExceeded", "Job was active longer than specified deadline")
     by_index = spec.HasField("backoffLimitPerIndex") or spec.HasField("successPolicy")
     outcome = _outcome_of_indexes(job) if by_index else None
@@ -224,7 +233,7 @@ def _restarted_too_often(job: Job, pods: Sequence[Pod]) -> bool:
 
 
 def _manage(
-    job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now_s: int, around: Surroundings
+    job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], age_s: Age, around: Surroundings
 ) -> Parts[None]:
     """Adapt the number of active pods to the desired number. One step either deletes or creates pods, never both."""
     spec, succeeded = job.spec, _succeeded(job, step.status)
@@ -243,10 +252,10 @@ def _manage(
     missing = wanted - len(active) - (step.status.terminating if spec.podReplacementPolicy == "Failed" else 0)
     if missing <= 0:
         return
-    waits = _waits_s(step.failures, now_s)
+    waits = _waits_s(step.failures, age_s)
     if waits:
         step.recheck_s = min(waits.values())
-    elif not spec.HasField("backoffLimitPerIndex") and (wait_s := _backoff_s(pods, now_s)) > 0:
+    elif not spec.HasField("backoffLimitPerIndex") and (wait_s := _backoff_s(pods, age_s)) > 0:
         step.recheck_s = wait_s
         return
     step.create = min(missing, PODS_PER_STEP)
@@ -290,17 +299,17 @@ def _without_work(job: Job, over: IndexSet, order: Sequence[Pod]) -> list[Pod]:
     return needless
 
 
-def _waits_s(failures: Mapping[int, Pod], now_s: int) -> dict[int, float]:
+def _waits_s(failures: Mapping[int, Pod], age_s: Age) -> dict[int, float]:
     """Index → seconds until the index may be retried. Indexes that may be retried now are left out."""
     waits = {
-        index: _pause_s(sum(failures_before(pod)) + 1, ended_s(pod), now_s)
+        index: _pause_s(sum(failures_before(pod)) + 1, age_s(ended_s(pod)))
         for index, pod in failures.items()
         if not pod.metadata.HasField("deletionTimestamp")
     }
     return {index: wait_s for index, wait_s in waits.items() if wait_s > 0}
 
 
-def _backoff_s(pods: Sequence[Pod], now_s: int) -> float:
+def _backoff_s(pods: Sequence[Pod], age_s: Age) -> float:
     """Seconds until another pod may be created, from the number of failures since the last success. Pods that were
     deleted or lost with their node are replaced at once."""
     last_success_s = max((ended_s(p) for p in pods if p.status.phase == "Succeeded"), default=0)
@@ -310,14 +319,13 @@ def _backoff_s(pods: Sequence[Pod], now_s: int) -> float:
         if pod.status.phase == "Failed" and not pod.metadata.HasField("deletionTimestamp")
         if (at_s := ended_s(pod)) >= last_success_s
     ]
-    return _pause_s(len(failures), max(failures), now_s) if failures else 0.0
+    return _pause_s(len(failures), min(map(age_s, failures))) if failures else 0.0
 
 
-def _pause_s(failures: int, last_s: int, now_s: int) -> float:
+def _pause_s(failures: int, waited_s: float) -> float:
     """The rest of the back-off delay after this number of failures. The delay is 10 seconds after one failure and
     doubles with each further failure."""
-    delay_s = doubled(_BACKOFF_BASE_S, failures - 1, _BACKOFF_MAX_S)
-    return min(delay_s, last_s + delay_s - now_s)  # the clock of the node may be ahead
+    return doubled(_BACKOFF_BASE_S, failures - 1, _BACKOFF_MAX_S) - waited_s
 
 
 def ended_s(pod: Pod) -> int:

@@ -52,7 +52,7 @@ class ReplicaSetController(Controller):
         self._nodes = env.caches.of(Node)
         self._control = PodControl(env)
         self._expectations = self._control.expectations
-        self._ready = ReadyTimes(env.clock)
+        self._ready = ReadyTimes(env.clock, self.time.age_s)
         self._gathering = Gathering(env.clock)
         #: The uids of the pods that are marked as lost.
         self._lost: set[str] = set()

@@ -45,7 +45,7 @@ class StatefulSetController(Controller):
         self._control = PodControl(env)
         self._claims = SetClaims(env)
         self._revisions = Revisions(env)
-        self._ready = ReadyTimes(env.clock)
+        self._ready = ReadyTimes(env.clock, self.time.age_s)
         #: (key, name) of a pod that its node removed → the name of the node, and until when to wait for it.
         self._left: dict[tuple[str, str], tuple[str, float]] = {}
         self._sets.cache.on_change(self._set_changed)

@@ -9,6 +9,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.cloud.manager import CloudControllers
+from controlplane.controllers.cluster_time import ClusterTime
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 pytestmark = pytest.mark.quick
@@ -18,7 +19,7 @@ async def lose(provider_id: str = "acme://n", ready: str = "Unknown") -> AsyncMo
     """Report that the instance of an old Node is gone. Return the mock of the deletion."""
     status = {"conditions": [{"type": "Ready", "status": ready}]}
     node = Node(metadata={"name": "n", "resourceVersion": "7"}, spec={"providerID": provider_id}, status=status)
-    manager = MagicMock(_clock=ManualClock(), _client=AsyncMock())
+    manager = MagicMock(_time=ClusterTime(ManualClock()), _client=AsyncMock())
     await CloudControllers._lose(manager, SimpleNamespace(name="acme", listed_within_s=0), node)
     return manager._client.delete
 

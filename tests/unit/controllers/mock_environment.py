@@ -25,7 +25,7 @@ def mock_environment(*cached: Any) -> Any:
     objects = defaultdict(list)
     for one in cached:
         objects[type(one)].append(one)
-    env = MagicMock(client=AsyncMock(), clock=ManualClock())
+    env = MagicMock(client=AsyncMock(), clock=ManualClock(), time=None)
     env.caches.of = cache_of
     env.bulk.each = each
     return env

@@ -19,6 +19,7 @@ from multidict import CIMultiDict
 from controlplane.api.access.front_proxy import FrontProxy
 from controlplane.api.destinations import Destination
 from controlplane.api.extension_servers import ExtensionServer
+from controlplane.base.clock import ManualClock
 from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.rest import aggregator
 from controlplane.rest.extension_discovery import resources_text
@@ -231,14 +232,15 @@ def test_invalid_resources_never_reach_discovery(document: bytes) -> None:
         resources_text(document, SERVER)
 
 
-async def test_all_replicas_share_one_certificate_until_it_is_damaged_or_old() -> None:
+async def test_all_replicas_share_one_certificate_until_it_is_damaged_old_or_from_the_future() -> None:
     one = Cluster()
     proxies = [FrontProxy(cluster.kv, one.clock) for cluster in (one, Cluster(join=one, name="r2", seed=2))]
     (first,) = set(await asyncio.gather(*(proxy.certificate() for proxy in proxies)))
     await one.put_raw(b"/quarterdeck/front-proxy", b"damaged")
     second = await proxies[0].certificate()
     one.clock.advance(3_400 * 86_400)
-    assert len({first, second, await proxies[1].certificate()}) == 3
+    third = await proxies[1].certificate()
+    assert len({first, second, third, await FrontProxy(one.kv, ManualClock()).certificate()}) == 4
 
 
 async def test_the_default_role_reads_only_the_settings_of_extension_servers(front: Front) -> None:

@@ -177,7 +177,7 @@ def test_only_finished_jobs_that_stay_count_for_the_history_limit(limit: int, de
     jobs[2].metadata.deletionTimestamp.seconds = 1
     jobs.append(Job(metadata={"name": "running"}))
     cron_job = CronJob(spec={"successfulJobsHistoryLimit": limit})
-    assert [job.metadata.name for job in surplus(cron_job, jobs)] == deleted
+    assert [job.metadata.name for job in surplus(cron_job, jobs, 0)] == deleted
 
 
 @pytest.mark.quick

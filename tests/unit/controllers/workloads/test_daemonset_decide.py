@@ -6,6 +6,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.event_loop.cooperative import run_cooperatively
+from controlplane.controllers.cluster_time import ages_at
 from controlplane.controllers.workloads.daemonset_decide import DaemonStep, decide, new_pod
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -27,7 +28,9 @@ async def deleted(*pods: Pod, strategy: object = None, taints: object = None) ->
     """The pods that the next step deletes in a cluster with the nodes a and b. Only a has the taints."""
     nodes = [Node(metadata={"name": "a"}, spec={"taints": taints}), Node(metadata={"name": "b"})]
     owner = DaemonSet(metadata=SET.metadata, spec={"updateStrategy": strategy})
-    parts = decide(owner, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
+    parts = decide(
+        owner, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, age_s=ages_at(NOW_S)
+    )
     return [one.metadata.name for one in (await run_cooperatively(parts, ManualClock())).delete]
 
 
@@ -55,7 +58,9 @@ async def step_with_bandwidth_limit(*pods: Pod) -> DaemonStep:
     limited.spec.template.metadata.annotations["kubernetes.io/egress-bandwidth"] = "1M"
     limited.spec.updateStrategy.rollingUpdate.maxUnavailable.intVal = 3
     nodes = [with_runtime("a"), with_runtime("b"), with_kubelet()]
-    parts = decide(limited, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
+    parts = decide(
+        limited, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, age_s=ages_at(NOW_S)
+    )
     return await run_cooperatively(parts, ManualClock())
 
 

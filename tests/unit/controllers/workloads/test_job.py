@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
+from controlplane.controllers.cluster_time import ages_at
 from controlplane.controllers.workloads.job import JobController
 from controlplane.controllers.workloads.job_count_decide import FINALIZER
 from controlplane.controllers.workloads.job_decide import decide, expires_in_s
@@ -306,9 +307,9 @@ async def test_a_job_whose_new_status_is_seen_late_runs_no_pod_again(monkeypatch
 @pytest.mark.quick
 def test_a_finished_job_expires_only_after_its_ttl() -> None:
     job = Job(status={"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": {"seconds": 100}}]})
-    assert expires_in_s(job, 110) is None
+    assert expires_in_s(job, ages_at(110)) is None
     job.spec.ttlSecondsAfterFinished = 30
-    assert expires_in_s(job, 110) == 20
+    assert expires_in_s(job, ages_at(110)) == 20
 
 
 @pytest.mark.quick
