@@ -16,6 +16,7 @@ from controlplane.cloud import node_marks, protection
 from controlplane.cloud.provider import CALL_S
 from controlplane.cloud.scale_up import GroupState, asks_for_node
 from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_daemon, is_expendable, is_fixed, waits
+from controlplane.controllers.cluster_time import Age, past_grace_s
 from controlplane.controllers.ownership import controller_of
 from controlplane.kube.objects import node_is_ready, pod_is_ready, queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -44,7 +45,7 @@ _SKEW_S: Final = 5
 
 @dataclass(slots=True)
 class DrainHistory:
-    """What this leader has done to one node. Times are those of the wall clock.
+    """What this leader has done to one node. Times are those of ``ClusterTime``.
 
     Attributes:
         evicted_at_s: the last eviction.
@@ -61,16 +62,16 @@ class DrainHistory:
     rests_until_s: float = 0.0
 
 
-def may_be_vanishing(node: Node, now_s: float) -> bool:
+def may_be_vanishing(node: Node, age_s: Age) -> bool:
     """Whether a call of the provider's ``remove`` may still take effect. Such a node must not be given back."""
     requested_s = node_marks.removal_requested_at_s(node)
-    return requested_s is not None and abs(now_s - requested_s) < VANISHING_S
+    return requested_s is not None and age_s(requested_s) < VANISHING_S
 
 
-def delays_removal(pod: Pod, now_s: float) -> bool:
+def delays_removal(pod: Pod, age_s: Age) -> bool:
     """Whether an unfinished pod must end before its machine goes."""
     meta = pod.metadata
-    is_overdue = meta.HasField("deletionTimestamp") and now_s > meta.deletionTimestamp.seconds + _OVERDUE_S
+    is_overdue = meta.HasField("deletionTimestamp") and past_grace_s(meta, age_s) > _OVERDUE_S
     return not (is_fixed(pod) or is_overdue)
 
 
@@ -103,8 +104,8 @@ class ScaleDown:
         view, plan = self._view, self._plan
         nodes = (view.nodes[name] for name in self._state_of)
         draining = [node for node in nodes if node_marks.closed_at_s(node) is not None]
-        for node in sorted(draining, key=lambda one: not may_be_vanishing(one, view.now_s)):
-            name, is_vanishing = node.metadata.name, may_be_vanishing(node, view.now_s)
+        for node in sorted(draining, key=lambda one: not may_be_vanishing(one, view.age_s)):
+            name, is_vanishing = node.metadata.name, may_be_vanishing(node, view.age_s)
             if not is_vanishing and (helped := self._reopen_for(node, unplaced)):
                 plan.cancel[name] = f"pod {queue_key(next(iter(helped.values())))} needs it"
                 unplaced = [pod for pod in unplaced if pod.metadata.uid not in helped]
@@ -142,7 +143,7 @@ class ScaleDown:
             if closed_s and pod.metadata.creationTimestamp.seconds > closed_s + 1:
                 return f"pod {queue_key(pod)} has arrived during the drain"
         limit_s = self._state_of[name].group.max_pod_eviction_time_s
-        if left and view.now_s - max(closed_s, history.evicted_at_s) > limit_s + 1:
+        if left and min(view.age_s(closed_s), view.age_s(history.evicted_at_s)) > limit_s + 1:
             why = history.refusal or "other pods of its workload are not ready"
             return f"pod {queue_key(left[0])} could not be evicted for {limit_s:g} s: {why}"
         return ""
@@ -159,18 +160,18 @@ class ScaleDown:
         """Evict the ordinary pods, then those of DaemonSets, and then remove the machine."""
         view, name = self._view, node.metadata.name
         history, closed_s = self._history.get(name, DrainHistory()), node_marks.closed_at_s(node) or 0
-        if ordinary := [pod for pod in view.on_node[name] if delays_removal(pod, view.now_s)]:
+        if ordinary := [pod for pod in view.on_node[name] if delays_removal(pod, view.age_s)]:
             self._plan.evict += [pod for pod in ordinary if not view.is_leaving(pod) and self._take(pod, closed_s)]
         elif daemons := [pod for pod in view.on_node[name] if self._ends_first(pod, closed_s, history)]:
             self._plan.evict += [pod for pod in daemons if not view.is_leaving(pod)]
-        elif view.now_s >= max(closed_s + _SETTLE_S, history.rests_until_s):
+        elif view.age_s(closed_s) >= _SETTLE_S and view.now_s >= history.rests_until_s:
             self._plan.remove[name] = self._state_of[name].group.name
 
     def _ends_first(self, pod: Pod, closed_s: int, history: DrainHistory) -> bool:
         """Whether a pod of a DaemonSet must end before its machine. Its replacement need not."""
         meta = pod.metadata
         if meta.HasField("deletionTimestamp"):
-            return is_daemon(pod) and self._view.now_s <= meta.deletionTimestamp.seconds + _OVERDUE_S
+            return is_daemon(pod) and past_grace_s(meta, self._view.age_s) <= _OVERDUE_S
         is_wanted = meta.annotations.get(f"{PREFIX}enable-ds-eviction") != "false" and meta.uid not in history.spared
         return is_daemon(pod) and is_wanted and meta.creationTimestamp.seconds < closed_s
 
@@ -265,7 +266,7 @@ class ScaleDown:
         state, now_s = self._state_of[name], self._view.now_s
         unready = len(self._state_of) - self._ready.total()
         return (
-            now_s - since_s >= state.group.scale_down_unneeded_time_s
+            self._view.age_s(since_s) >= state.group.scale_down_unneeded_time_s
             and now_s - state.added_at_s >= state.group.scale_down_delay_after_add_s
             and now_s >= self._history.get(name, DrainHistory()).rests_until_s
             and unready <= max(_UNREADY_MAX, _UNREADY_SHARE_MAX * len(self._state_of))

@@ -251,7 +251,7 @@ class GroupScaler:
         for name, node in nodes.items():
             if name not in members and node_marks.is_marked_by_us(node):
                 was_removed = bool(groups) and node_marks.removal_requested_at_s(node) is not None
-                if not (was_removed or may_be_vanishing(node, self._now_s())):
+                if not (was_removed or may_be_vanishing(node, self._time.age_s)):
                     await self._write(node_marks.opened(node))
 
     async def _carry_out(self, plan: ScalingPlan, states: Sequence[GroupState], nodes: Mapping[str, Node]) -> None:
@@ -338,7 +338,7 @@ class GroupScaler:
         except ApiError as error:
             why = f"its pods and volumes cannot be checked: {error}"
         if why:
-            if may_be_vanishing(node, self._now_s()):  # another attempt would renew the mark, so let it expire first
+            if may_be_vanishing(node, self._time.age_s):  # another attempt would renew the mark, so let it expire first
                 history.rests_until_s = self._now_s() + VANISHING_S
             else:
                 await self._give_back(marked, why)
@@ -382,7 +382,7 @@ class GroupScaler:
         volumes, because each of them leads to the next."""
         name = node.metadata.name
         for pod in (await self._client.list(Pod, field_selector=f"spec.nodeName={name}")).items:
-            if not pod_is_finished(pod) and delays_removal(pod, self._now_s()):
+            if not pod_is_finished(pod) and delays_removal(pod, self._time.age_s):
                 return f"pod {queue_key(pod)} has arrived during the drain"
         slices = (await self._client.list(EndpointSlice, namespace=api_service.NAMESPACE)).items
         claims, volumes = await self._read_all(PersistentVolumeClaim), await self._read_all(PersistentVolume)

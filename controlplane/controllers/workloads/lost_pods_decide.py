@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.controllers.cluster_time import Age
 from controlplane.controllers.workloads.replicaset_decide import Replicated, is_active
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_mobility import lost_mark
@@ -46,9 +47,9 @@ def decide_lost_pods(
     pods: Sequence[Pod],
     node_serves: Callable[[str], bool],
     ready_for_s: Callable[[Pod], float],
-    now_s: int,
+    age_s: Age,
 ) -> LostPodsPlan:
-    """Decide about the pods that the set owns. ``now_s`` is the time in seconds since 1970."""
+    """Decide about the pods that the set owns. ``age_s`` tells the age of a stored timestamp."""
     active = sorted(
         filter(is_active, pods), key=lambda pod: (pod.metadata.creationTimestamp.seconds, pod.metadata.name)
     )
@@ -59,7 +60,7 @@ def decide_lost_pods(
     settle_s = max(_SETTLE_S, rs.spec.minReadySeconds)
     ready = [(pod, settle_s - ready_for_s(pod)) for pod, _ in reachable if pod_is_ready(pod)]
     unready = [
-        (pod, mark.lastTransitionTime.seconds + _UNREADY_S - now_s) for pod, mark in reachable if not pod_is_ready(pod)
+        (pod, _UNREADY_S - age_s(mark.lastTransitionTime.seconds)) for pod, mark in reachable if not pod_is_ready(pod)
     ]
     replacements = active[rs.spec.replicas :][::-1]
     serving = sum(map(pod_is_ready, replacements))

@@ -194,7 +194,7 @@ class ReplicaSetController(Controller):
     def _decide_lost(self, rs: Replicated, pods: Sequence[Pod]) -> LostPodsPlan:
         if not self._lost or self._lost.isdisjoint(pod.metadata.uid for pod in pods):
             return LostPodsPlan(pods)
-        return decide_lost_pods(rs, pods, self._node_serves, self._ready.for_s, self.env.clock.wall_ms() // 1000)
+        return decide_lost_pods(rs, pods, self._node_serves, self._ready.for_s, self.time.age_s)
 
     async def _remove_mark(self, pod: Pod) -> None:
         changed = Pod()

@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from controlplane.base.rand import SeededRand
+from controlplane.controllers.cluster_time import ages_at
 from controlplane.controllers.workloads.lost_pods_decide import decide_lost_pods
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.pod_mobility import lost_mark, with_lost_mark
@@ -184,7 +185,7 @@ def test_a_return_deletes_no_original_and_costs_no_ready_pod(seed: int) -> None:
             pod.spec.nodeName = ("up", "down")[rand.randint(0, 1)]
             pod.status.conditions.add(type="Ready", status=("True", "False")[rand.randint(0, 1)])
             pods.append(with_lost_mark(pod, "", 1000 * rand.randint(0, 1000)) if rand.randint(0, 1) else pod)
-        plan = decide_lost_pods(rs, pods, lambda node: node == "up", lambda _pod: 10.0, 1000)
+        plan = decide_lost_pods(rs, pods, lambda node: node == "up", lambda _pod: 10.0, ages_at(1000))
         back = [pod for pod in plan.counted if lost_mark(pod)]
         assert all(pod.spec.nodeName == "up" for pod in back)
         assert all(int(pod.metadata.name) >= rs.spec.replicas for pod in plan.delete)
@@ -209,5 +210,5 @@ def test_when_the_replacement_of_a_returned_pod_goes(
         for name, ready in (("a", original), ("b", replacement))
     )
     rs, pods = ReplicaSet(spec={"replicas": 1}), [with_lost_mark(old, "", 0), new]
-    plan = decide_lost_pods(rs, pods, lambda _node: True, lambda _pod: 5.0, lost_for_s)
+    plan = decide_lost_pods(rs, pods, lambda _node: True, lambda _pod: 5.0, ages_at(lost_for_s))
     assert plan.delete == ([new] if goes else [])

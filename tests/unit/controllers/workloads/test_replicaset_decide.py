@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controlplane.base.clock import ManualClock
+from controlplane.controllers.cluster_time import ages_at
 from controlplane.controllers.expectations import EXPECTATION_TIMEOUT_S, Expectations
 from controlplane.controllers.workloads.lost_pods_decide import decide_lost_pods
 from controlplane.controllers.workloads.replicaset import ReplicaSetController
@@ -178,19 +179,23 @@ def test_a_moving_pod_is_deleted_only_when_its_replacement_is_ready(is_ready: bo
 @pytest.mark.parametrize(("ready_for_s", "deleted"), [(1, []), (100, ["new"])])
 def test_a_replacement_is_deleted_only_when_the_lost_pod_has_stayed_ready(ready_for_s: int, deleted: list[str]) -> None:
     pods = [with_lost_mark(pod("lost"), "Silent", 0), pod("new", created_s=1)]
-    assert names(decide_lost_pods(replica_set(1), pods, everywhere, lambda _: ready_for_s, 0).delete) == deleted
+    assert (
+        names(decide_lost_pods(replica_set(1), pods, everywhere, lambda _: ready_for_s, ages_at(0)).delete) == deleted
+    )
 
 
 @pytest.mark.quick
 def test_a_replacement_stays_if_the_set_needs_it_for_another_lost_pod() -> None:
     lost = [with_lost_mark(one, "Silent", 0) for one in (pod("back"), pod("away", node="suspect"))]
-    assert not decide_lost_pods(replica_set(2), [*lost, pod("new", created_s=1)], everywhere, lambda _: 100, 0).delete
+    assert not decide_lost_pods(
+        replica_set(2), [*lost, pod("new", created_s=1)], everywhere, lambda _: 100, ages_at(0)
+    ).delete
 
 
 @pytest.mark.quick
 def test_no_pod_counts_as_a_replacement_unless_a_lost_pod_has_returned() -> None:
     pods = [pod("old"), pod("new", created_s=1)]
-    assert not decide_lost_pods(replica_set(1), pods, everywhere, lambda _: 100, 0).delete
+    assert not decide_lost_pods(replica_set(1), pods, everywhere, lambda _: 100, ages_at(0)).delete
 
 
 def with_two_pods(owner: ReplicaSet) -> FakeApi:
