@@ -18,9 +18,9 @@ from typing import Any, Final
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.accounts import ImageAccount, parse_accounts, parse_groups, parse_id
 from node.images.store import Image
-from node.images.unpack import resolve_inside
 from node.runtime.base import ContainerConfig, CreateError, Mount
 from node.runtime.cri.messages import check_user
+from node.runtime.helper.paths import resolve_inside
 from node.runtime.signals import stop_signal_name
 
 __all__ = ["ImageUser", "declared_volumes", "of_image", "switched_user"]
@@ -182,7 +182,7 @@ def _texts(settings: Mapping[str, Any], key: str) -> tuple[str, ...]:
 def _placed(mount: Mount, root: Path) -> Mount:
     """Resolve links of the image in the path of a mount. For example, /var/run may be a link to /run."""
     place = resolve_inside(str(root), mount.path).removeprefix(str(root))
-    return dataclasses.replace(mount, path=place)
+    return dataclasses.replace(mount, path=place, requested_path=mount.path)
 
 
 def _user(config: ContainerConfig, image: Image) -> ImageUser:

@@ -25,15 +25,15 @@ from typing import BinaryIO, Final
 
 from controlplane.base.files.directories import remove_tree
 from node.images.archive import BROKEN, ArchiveError, DiskRoom, decompressed
+from node.runtime.helper.paths import resolve_inside
 
-__all__ = ["make_volumes", "resolve_inside", "unpack"]
+__all__ = ["make_volumes", "unpack"]
 
 _ENTRIES_MAX: Final = 2_000_000
 #: The maximum size of all paths that are kept in memory while an image is unpacked.
 _NAMES_BYTES_MAX: Final = 512 << 20
 _HEADER_BYTES_MAX: Final = 1 << 20
 _CHUNK_BYTES: Final = 1 << 20
-_LINKS_MAX: Final = 40
 _VOLUMES_MAX: Final = 100
 _NO_PLACE: Final = (errno.ELOOP, errno.ENAMETOOLONG, errno.ENOTDIR)
 _WHITEOUT: Final = ".wh."
@@ -42,35 +42,6 @@ _OPAQUE: Final = ".wh..wh..opq"
 #: paths.
 _CAPABILITY: Final = "security.capability"
 _TIME_MAX: Final = 1 << 33
-
-
-def resolve_inside(root: str, path: str) -> str:
-    """Resolve a path as a process does whose root directory is ``root``. Missing parts of the path stay unchanged.
-
-    Raises:
-        OSError: the links form a loop.
-    """
-    waiting, at, links = path.split("/")[::-1], list[str](), 0
-    while waiting:
-        part = waiting.pop()
-        if part == "..":
-            del at[-1:]
-        if part in ("", ".", ".."):
-            continue
-        try:
-            target = os.readlink("/".join((root, *at, part)))
-        except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.ENOENT, errno.ENOTDIR):
-                raise
-            at.append(part)
-            continue
-        links += 1
-        if links > _LINKS_MAX:
-            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
-        if target.startswith("/"):
-            at.clear()
-        waiting += target.split("/")[::-1]
-    return "/".join((root, *at))
 
 
 def unpack(layers: Iterable[tuple[Callable[[], BinaryIO], str]], root: Path, room: DiskRoom) -> bytes:

@@ -129,9 +129,11 @@ class Mount:
         relabel: whether SELinux labels may be changed so that the pod's containers can use the files. This is true for
             files that belong to the agent.
         image: the image of an image volume. Then the runtime provides the files, and ``source`` does not exist.
+        image_id: the ID of that image in a container runtime that mounts images itself.
         recursive: whether ``read_only`` also applies to the mounts inside the volume.
         is_device: whether ``source`` is the block device of an entry of ``volumeDevices``.
         options: further restrictions of the mount: ``nodev``, ``noexec``, ``nosuid`` or ``ro``.
+        requested_path: the path before the links of an image were resolved; empty: it is ``path``.
     """
 
     path: str
@@ -143,6 +145,8 @@ class Mount:
     recursive: bool = False
     is_device: bool = False
     options: tuple[str, ...] = ()
+    requested_path: str = ""
+    image_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,10 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 
-from node.images.unpack import resolve_inside
 from node.runtime import procs
 from node.runtime.base import ContainerRuntimeError
 from node.runtime.execute import CommandPlace
+from node.runtime.helper.paths import resolve_inside
 from node.runtime.helper.spec import COMMAND_GROUPS, COMMAND_OPTIONS, SUPERVISED, TERMINAL
 from node.runtime.mounts import beside, enter, python_environment
 from node.runtime.record import ContainerRecord

@@ -240,6 +240,7 @@ def _request(start: ProcessStart, kind: str) -> bytes:
         *((image.volumes, image.masked_paths, image.read_only_paths) if image else ((), (), ())),
         [privileges.seccomp],
         [text for one in start.mounts if one.options for text in (one.path, " ".join(one.options))],
+        [one.requested_path or one.path for one in start.mounts],
     )
 
 

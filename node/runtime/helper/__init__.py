@@ -7,6 +7,7 @@ because imports delay each container and each probe.
 - ``spec``: the request of the agent, and the answers.
 - ``namespaces``: the namespaces of a pod and of a container.
 - ``root``: the root directory, with the volumes.
+- ``paths``: the links inside of a root directory.
 - ``kernel_files``: ``/proc``, ``/sys`` and ``/dev``.
 - ``privileges``: users, capabilities and seccomp filters.
 - ``linux``: system calls that Python lacks.

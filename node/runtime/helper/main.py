@@ -121,19 +121,20 @@ def _raise_oom_score(score: str) -> None:
 def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None:
     """Build the root directory, and change to it."""
     volumes, of_pod = [], os.path.dirname(spec.top) + "/"
-    for path, volume, inside, mode in spec.mounts:
+    for (path, volume, inside, mode), requested in zip(spec.mounts, spec.requested_paths, strict=True):
         # Open all sources before a mount covers them. A source from another mount namespace cannot be mounted.
         source = linux.open_beneath(volume, inside)
-        # Resolve links of the host: /var/run may be /run. For an image, the agent has already resolved the links.
         flags = sum({_MOUNT_FLAGS[word] for word in spec.mount_options.get(path, "").split()})
-        volumes.append((path if spec.image else os.path.realpath(path), source, mode, volume, flags))
+        depth = _depth(requested, path if spec.image else os.path.realpath(path))
+        volumes.append((depth, requested, source, mode, volume, flags))
     # The agent cannot read the environment of every process, so it also finds processes by the name of one mount.
     name = f"{_CONTAINER}={os.environ.get(_CONTAINER, '')}"
     root = OverlayRoot(spec) if spec.image else Root(spec.top, name)
     if spec.image:
         mount_kernel_files(root, spec, name, shared_memory)
     of_node = of_pod.rsplit("/", 3)[0] + "/"
-    for place, source, mode, volume, flags in sorted(volumes, key=lambda one: one[0].count("/")):
+    for _, path, source, mode, volume, flags in sorted(volumes, key=lambda one: one[0]):
+        place = root.resolve(path)
         no_devices = spec.image and "privileged" not in spec.flags and not _may_be_opened(volume, of_node)
         own = volume.startswith(of_pod)
         root.add(place, source, read_only=bool(mode), own=own, flags=flags | (linux.NODEV if no_devices else 0))
@@ -151,6 +152,11 @@ def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None
         os.makedirs(spec.cwd, exist_ok=True)
         if spec.ids[:1] == [0]:
             privileges.spare_apt_the_switch()
+
+
+def _depth(requested: str, resolved: str) -> tuple[int, int]:
+    """Return the key by which outer volumes come first. Links count too: /var/run/a is in both /var and /run."""
+    return max(requested.count("/"), resolved.count("/")), resolved.count("/")
 
 
 def _may_be_opened(volume: str, of_node: str) -> bool:

@@ -6,6 +6,9 @@ on the host is created or changed.
 
 With an image, the root is the directory tree of the image, below an overlay for the container's own writes. If the
 kernel cannot mount this overlay, the root is a copy of the tree. The directories for volumes are created in the root.
+
+As with runc, links on the way to a mount point are followed inside the root, with the volumes that it has by then.
+Without an image, a link in a volume must stay in that volume, because the other files are the host's.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from node.runtime.helper.linux import (
     restrict_tree,
     touch,
 )
+from node.runtime.helper.paths import is_within, resolve_inside
 from node.runtime.helper.spec import StartSpec
 
 __all__ = ["OverlayRoot", "Root"]
@@ -69,6 +73,18 @@ class Root:
                 if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EACCES, errno.ENOTCONN):
                     raise
 
+    def resolve(self, path: str) -> str:
+        """Return the path of a mount point without links. Raises OSError."""
+        place = resolve_inside(self.top, path).removeprefix(self.top) or "/"
+        if not self._may_lead_to(path, place):
+            raise OSError(errno.EXDEV, f"a link leads out of its volume, to {place}", path)
+        return place
+
+    def _may_lead_to(self, path: str, place: str) -> bool:
+        on_host = os.path.realpath(path)
+        around = (one for one in self._volumes if is_within(path, one) or is_within(on_host, one))
+        return place == on_host or any(is_within(place, one) for one in around)
+
     def add(self, path: str, source: int, *, read_only: bool = False, own: bool = False, flags: int = 0) -> None:
         """Mount a directory or file at an absolute path without links, with ``flags`` for all mounts in it.
 
@@ -95,7 +111,7 @@ class Root:
             restrict(mounted, RDONLY)
 
     def _is_in_volume(self, place: str) -> bool:
-        return any(place == one or place.startswith(one + "/") for one in self._volumes)
+        return any(is_within(place, one) for one in self._volumes)
 
     def open(self, path: str, *, is_dir: bool = True) -> int:
         """Open a mount point at an absolute path without links. Create the path if it does not exist."""
@@ -127,8 +143,8 @@ class Root:
             descriptor = os.open(part, PATH | os.O_NOFOLLOW, dir_fd=parent)
         except FileNotFoundError:
             return self._make(parent, place, part, wants_dir=wants_dir)
-        if stat.S_ISLNK(os.fstat(descriptor).st_mode):  # the link could lead to a path on the host
-            raise OSError(errno.ELOOP, "a link in a volume is in the way", f"{place}/{part}")
+        if stat.S_ISLNK(os.fstat(descriptor).st_mode):  # the kernel would follow it in the host's root
+            raise OSError(errno.ELOOP, "a link is in the way", f"{place.rstrip('/')}/{part}")
         return descriptor
 
     def _make(self, parent: int, place: str, part: str, *, wants_dir: bool) -> int:
@@ -176,6 +192,9 @@ class OverlayRoot(Root):
             _set_owners(self.top, spec.owners)
         for path in spec.image_volumes:  # as mounts of their own, they stay writable if the root becomes read-only
             bind(place := self.open(path), at(place))
+
+    def _may_lead_to(self, path: str, place: str) -> bool:
+        return is_within(path, "/proc") or not is_within(place, "/proc")  # the last steps of the start rely on /proc
 
     def _cover(self, host: int, place: str) -> int:
         return host  # the whole root belongs to the container

@@ -30,7 +30,7 @@ COMMAND_OPTIONS, COMMAND_GROUPS = "HELPER_OPTIONS", "HELPER_GROUPS"
 SUPERVISED = "supervised"
 #: The mode of a mount that is read-only together with the mounts inside of it.
 RECURSIVE = "rro"
-_GROUPS = 16
+_GROUPS = 17
 
 
 def read_groups(descriptor: int) -> list[list[str]]:
@@ -67,6 +67,8 @@ class StartSpec:
         self.seccomp = "".join(groups[14])
         #: Words such as ``noexec``, by the path of a mount.
         self.mount_options = mapping(groups[15])
+        #: The path of each mount as the pod gives it. In ``mounts``, the links of the image are resolved.
+        self.requested_paths = groups[16] or [one[0] for one in self.mounts]
 
 
 class AgentSocket:

@@ -16,7 +16,8 @@ import pytest
 
 from controlplane.base.formats.compression import compress
 from node.images.archive import ArchiveError, DiskRoom
-from node.images.unpack import resolve_inside, unpack
+from node.images.unpack import unpack
+from node.runtime.helper.paths import resolve_inside
 from tests.unit.node.images.support import digest, directory, link, tar
 
 HARD = tarfile.LNKTYPE

@@ -164,9 +164,22 @@ async def test_a_link_in_a_volume_leads_nowhere_else(host: Host, tmp_path: Path)
     (tmp_path / "foreign").mkdir()
     (host.volume / "out").symlink_to(tmp_path / "foreign")
     through = [Mount("/qd-data", host.volume), Mount("/qd-data/out/x", host.volume)]
-    assert "a link in a volume is in the way" in await host.prints("true", *through)
+    assert "a link leads out of its volume" in await host.prints("true", *through)
     assert not list((tmp_path / "foreign").iterdir())
     assert "cross-device" in await host.prints("true", Mount("/qd-data", host.volume, "out"))
+
+
+async def test_a_link_that_stays_in_its_volume_leads_to_the_mount_point(host: Host, tmp_path: Path) -> None:
+    """Each key of a ConfigMap is such a link. Regression: no file could be mounted over a key."""
+    (host.volume / "key").symlink_to("file")
+    (tmp_path / "secret").write_text("of the secret\n")
+    mounts = [Mount("/qd-data", host.volume, read_only=True), Mount("/qd-data/key", tmp_path, "secret")]
+    assert await host.prints("cat /qd-data/key", *mounts) == "of the secret\n"
+
+
+async def test_a_volume_hides_the_links_of_the_host(host: Host) -> None:
+    mounts = [Mount("/var/run/qd-data", host.volume), Mount("/var", host.volume)]
+    assert await host.prints("cat /var/run/qd-data/file", *mounts) == "of the volume\n"
 
 
 async def test_no_container_starts_without_one_of_its_mounts(host: Host) -> None:
