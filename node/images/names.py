@@ -8,7 +8,7 @@ from typing import Final
 
 from controlplane.base.errors import QuarterdeckError
 
-__all__ = ["HUB", "InvalidNameError", "full_name", "name_of_file", "repository_of", "without_tag"]
+__all__ = ["HUB", "InvalidNameError", "full_name", "full_name_if_valid", "name_of_file", "repository_of", "without_tag"]
 
 #: The registry of names such as ``nginx``.
 HUB: Final = "docker.io"
@@ -44,6 +44,14 @@ def full_name(name: str) -> str:
     return f"{repository}@{match['digest']}" if match["digest"] else f"{repository}:{match['tag'] or 'latest'}"
 
 
+def full_name_if_valid(name: str) -> str:
+    """Return the full name of an image. An invalid name stays unchanged, and a runtime refuses it with a reason."""
+    try:
+        return full_name(name)
+    except InvalidNameError:
+        return name
+
+
 def without_tag(full: str) -> str:
     """Return the repository of a full name."""
     head, slash, last = full.partition("@")[0].rpartition("/")
@@ -57,7 +65,4 @@ def name_of_file(path: Path, tag: str) -> str:
 
 def repository_of(name: str) -> str:
     """Return the repository of an image with the host of its registry, even if the name is invalid."""
-    try:
-        return without_tag(full_name(name))
-    except InvalidNameError:
-        return without_tag(name)  # a runtime refuses the name with a reason
+    return without_tag(full_name_if_valid(name))

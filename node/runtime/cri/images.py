@@ -24,7 +24,7 @@ from controlplane.base.clock import Clock
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.attempts import NotPulledError, PullAttempts, is_unanswered, never_pulled, tell_present
 from node.images.credentials import credentials_for, policy_of
-from node.images.names import InvalidNameError, full_name, repository_of
+from node.images.names import full_name_if_valid, repository_of
 from node.images.permissions import OF_NODE, ImagePermissions, ImageRequester, fingerprints
 from node.layout import Layout
 from node.runtime.base import ImageError, Tell
@@ -112,7 +112,7 @@ class Images:
         Raises:
             ImageError: the image is not available. The reason is the same as in Kubernetes.
         """
-        name = _full_name(image)
+        name = full_name_if_valid(image)
         self._awaited.append(name)
         try:
             return await self._ensure(uid, image, policy, secrets, sandbox, tell)
@@ -230,19 +230,12 @@ class Images:
     def _is_needed(self, name: str) -> bool:
         """Return whether pods need an image. This includes images that were imported by hand, because they cannot be
         pulled again."""
-        return name == self.sandbox_image or name.startswith("localhost/") or _full_name(name) in self._awaited
+        return name == self.sandbox_image or name.startswith("localhost/") or full_name_if_valid(name) in self._awaited
 
 
 def _repositories_of(image: cri.Image) -> list[str]:
     """Return the repositories from which an image was pulled."""
     return [repository_of(name) for name in image.repo_digests if not name.startswith("localhost/")]
-
-
-def _full_name(name: str) -> str:
-    try:
-        return full_name(name)
-    except InvalidNameError:
-        return name  # the runtime refuses the name with a reason
 
 
 def to_remove(

@@ -17,6 +17,7 @@ from controlplane.kube.protections import app_armor_profile
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements, SeccompProfile
 from node.dns.pod_names import hostname_of
+from node.images.names import full_name_if_valid
 from node.rules.reconcile import grace_s_of
 from node.rules.resize import ContainerSize, protected_bytes
 from node.rules.restart import ephemeral_containers
@@ -149,7 +150,7 @@ def container_config(
         resources.unified["memory.oom.group"] = "1"
     return cri.ContainerConfig(
         metadata=cri.ContainerMetadata(name=config.name, attempt=config.attempt),
-        image=cri.ImageSpec(image=image.id),
+        image=_image_spec(image.id, config.image),
         command=config.argv[:commands],
         args=config.argv[commands:],
         working_dir=config.working_dir,
@@ -175,6 +176,11 @@ def container_config(
     )
 
 
+def _image_spec(image_id: str, name: str) -> cri.ImageSpec:
+    """CRI-O creates no container without the name, by which it finds the signature policy of the image."""
+    return cri.ImageSpec(image=image_id, user_specified_image=full_name_if_valid(name))
+
+
 def _device(mount: Mount) -> cri.Device:
     permissions = "r" if mount.read_only else "mrw"
     return cri.Device(container_path=mount.path, host_path=str(mount.source), permissions=permissions)
@@ -182,7 +188,7 @@ def _device(mount: Mount) -> cri.Device:
 
 def _mount(mount: Mount, propagation: cri.MountPropagation.ValueType) -> cri.Mount:
     if mount.image is not None:
-        image = cri.ImageSpec(image=mount.image.reference)
+        image = _image_spec(mount.image_id, mount.image.reference)
         return cri.Mount(container_path=mount.path, readonly=True, image=image, image_sub_path=mount.inside)
     return cri.Mount(
         container_path=mount.path,

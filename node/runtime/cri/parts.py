@@ -4,10 +4,13 @@ Programs of a pod can change the symbolic links in its volumes at any time, and 
 links on the host. So the agent gives the runtime no path inside a volume. Instead it opens the part without leaving the
 volume, and mounts it at a path that pods cannot change. After its start, the container has its own mount, and this one
 is removed.
+
+runc cannot create a mount point in a read-only volume. So the agent does that in the pod's own volumes.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -19,7 +22,7 @@ from controlplane.base.files.directories import make_directory, unmount_below
 from node.runtime.base import Mount
 from node.runtime.helper.linux import bind, open_beneath
 
-__all__ = ["hold", "let_go"]
+__all__ = ["hold", "let_go", "make_mount_points"]
 
 
 def hold(places: Path, mounts: Sequence[Mount]) -> list[Mount]:
@@ -54,6 +57,39 @@ def hold(places: Path, mounts: Sequence[Mount]) -> list[Mount]:
             os.close(part)
         held.append(replace(one, source=place, inside=""))
     return held
+
+
+def make_mount_points(volumes: Path, mounts: Sequence[Mount]) -> None:
+    """Create the missing mount points in the read-only volumes that are in the directory ``volumes``. Raises
+    OSError."""
+    for one in mounts:
+        around = [other for other in mounts if one.path.startswith(f"{other.path}/")]
+        outer = max(around, key=lambda other: len(other.path), default=None)
+        if outer is None or outer.image is not None or not outer.read_only or outer.source.parent != volumes:
+            continue
+        point = PurePath(outer.inside) / PurePath(one.path).relative_to(outer.path)
+        for parent in reversed(point.parents[:-1]):
+            _make_entry(outer.source, parent, is_dir=True)
+        _make_entry(outer.source, point, is_dir=one.image is not None or (one.source / one.inside).is_dir())
+
+
+def _make_entry(volume: Path, path: PurePath, *, is_dir: bool) -> None:
+    """Create a directory or an empty file, unless it exists. If a link leads elsewhere, the runtime follows it."""
+    try:
+        parent = open_beneath(str(volume), str(path.parent))
+    except OSError as error:
+        if error.errno not in (errno.EXDEV, errno.ENOENT):
+            raise
+        return
+    try:
+        if is_dir:
+            os.mkdir(path.name, 0o755, dir_fd=parent)
+        else:
+            os.mknod(path.name, stat.S_IFREG | 0o644, dir_fd=parent)
+    except FileExistsError:
+        return
+    finally:
+        os.close(parent)
 
 
 def let_go(places: Path) -> None:

@@ -33,7 +33,7 @@ from controlplane.base.files.directories import remove_tree, unmount_below
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.protections import Protection
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from controlplane.pb.k8s.core_v1_pb2 import ImageVolumeSource, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout, read_json, write_json
 from node.rules.resize import ContainerSize
 from node.runtime import logs, memory, procs
@@ -72,7 +72,7 @@ from node.runtime.cri.messages import (
     has_app_armor,
     sandbox_config,
 )
-from node.runtime.cri.parts import hold, let_go
+from node.runtime.cri.parts import hold, let_go, make_mount_points
 from node.runtime.cri.streams import StreamedCommand
 from node.runtime.last_words import make_last_words, why_ended
 from node.runtime.pod_logs import PodLogs
@@ -421,6 +421,7 @@ class CriRuntime:
         try:
             log_path.parent.mkdir(parents=True, exist_ok=True)
             place = make_last_words(self._layout.last_words(uid, config.name, config.attempt), container)
+            make_mount_points(self._layout.volumes(uid), [*mounts, place])
             mounts = hold(self._layout.parts(uid) / config.name, mounts)
             message = container_config(
                 replace(config, mounts=[*mounts, place]),
@@ -467,7 +468,7 @@ class CriRuntime:
                 error.image = name
                 raise
             if has_image_volumes(self.name, self.version):
-                mounts[index] = replace(mount, image=ImageVolumeSource(reference=image.id))
+                mounts[index] = replace(mount, image_id=image.id)
             else:
                 place = await self._to_its_end(uid, self._image_mounts.mount(uid, image.id))
                 mounts[index] = replace(mount, source=place, image=None)

@@ -1192,15 +1192,18 @@ class ImageSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IMAGE_FIELD_NUMBER: _builtins.int
+    USER_SPECIFIED_IMAGE_FIELD_NUMBER: _builtins.int
     image: _builtins.str
+    user_specified_image: _builtins.str
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
+        user_specified_image: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "user_specified_image", b"user_specified_image"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -764,6 +764,16 @@ async def test_the_runtime_pulls_and_mounts_an_image_volume(start: Start, fake: 
     assert (sent.host_path, sent.readonly) == ("", True)
 
 
+async def test_the_runtime_gets_the_full_names_of_images(start: Start, fake: FakeCri) -> None:
+    """CRI-O refuses a container without these names, because it checks the signatures of images."""
+    runtime, pod = await start(), a_pod()
+    await make_room(runtime, pod)
+    volume = Mount("/data", Path(), read_only=True, image=ImageVolumeSource(reference="example.com/data"))
+    sent = fake.configs[await create(runtime, pod, mounts=[volume])]
+    assert sent.image.user_specified_image == IMAGE
+    assert sent.mounts[0].image.user_specified_image == "example.com/data:latest"
+
+
 def test_containerd_mounts_images_itself_since_version_2_1() -> None:
     versions = ("1.6.20~ds1", "v2.0.5", "v2.1.0", "2.10.1")
     assert [has_image_volumes("containerd", version) for version in versions] == [False, False, True, True]
