@@ -93,6 +93,7 @@ class ContainerConfigs:
             keeps_memory=keeps_memory,
             formats_devices=formats_devices,
             is_alone=is_alone,
+            has_mounts=lambda: Protection.MOUNTS not in features().lacking,
         )
         self._images = images
         self._in_memory = in_memory

@@ -3,9 +3,8 @@
 emptyDir and hostPath volumes are directories. For a claim, the pod has a link to the directory of the bound volume,
 which is created once. The container runtime provides the files of image volumes.
 
-Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod, tokens, and certificates. These
-files are replaced atomically, in the same way as in Kubernetes. ``NAME`` is a link to ``..data/NAME``, and
-``..data`` is a link to the directory of the current version. An update changes only the link ``..data``.
+Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod, tokens, and certificates.
+``volume_files`` writes them.
 
 Volumes with Secrets, tokens or keys are in memory, so they need the API again after a reboot. Releases up to 0.9.0
 wrote them to the disk. Invariant: such a copy is deleted only when its new content is at hand, and no container has it.
@@ -20,16 +19,15 @@ import logging
 import os
 import re
 import stat
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from controlplane.base.agent_state.volume_notes import note_volume
 from controlplane.base.clock import Clock
-from controlplane.base.files.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
+from controlplane.base.files.directories import disk_bytes, is_mounted, make_directory
 from controlplane.base.host import subordinate_ids
 from controlplane.client.interface import UnavailableError
 from controlplane.kube.labels import compile_selector
@@ -65,6 +63,7 @@ from node.rules.restart import ephemeral_containers
 from node.runtime import secret_memory
 from node.runtime.base import Mount
 from node.runtime.helper.linux import at, open_beneath
+from node.storage import volume_files
 from node.storage.device_volumes import DEVICE_FILE, map_device, mount_device
 from node.storage.memory_volumes import is_in_memory, make_in_memory
 from node.storage.mount_options import save_restrictions
@@ -73,6 +72,7 @@ from node.storage.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
 from node.storage.persistent_volumes import give_to_group
 from node.storage.pod_sources import BoundVolume, NotNowError, PodSources
 from node.storage.slow_calls import in_own_thread
+from node.storage.volume_files import VolumeFile, VolumeUse
 
 __all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized", "plugin_of"]
 
@@ -87,7 +87,6 @@ _GIVEN_TRIES: Final = 15
 _GIVEN_TRY_S: Final = 0.2
 #: The time limit for updating an existing volume when a container starts again. The control plane may be unavailable.
 _ASK_S: Final = 1.0
-_DATA: Final = "..data"
 _MADE_OF_OBJECTS: Final = frozenset({"configMap", "secret", "projected", "downwardAPI"})
 _PLUGINS: Final = {
     "configMap": "kubernetes.io/configmap",
@@ -103,14 +102,6 @@ _NOTED_MAX: Final = 4096
 _ENV_FILES_BYTES_MAX: Final = 1 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class _File:
-    data: bytes
-    mode: int
-    #: Without an owner, the file belongs to the agent's user.
-    owner: int | None = None
-
-
 class VolumeError(ContainerConfigError):
     """A volume of the pod cannot be created now. The pod gets the event FailedMount."""
 
@@ -118,7 +109,7 @@ class VolumeError(ContainerConfigError):
 class PodVolumes:
     """Creates the volumes of this node's pods. ``in_memory``: volumes with the medium ``Memory`` are in memory.
     Otherwise they are on the disk. ``formats_devices``: ``--format-blank-devices``. ``is_alone`` returns whether the
-    node starts pods without a majority."""
+    node starts pods without a majority, and ``has_mounts`` whether its containers get mounts instead of links."""
 
     def __init__(
         self,
@@ -130,7 +121,9 @@ class PodVolumes:
         keeps_memory: bool = False,
         formats_devices: bool = False,
         is_alone: Callable[[], bool] = lambda: False,
+        has_mounts: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_mounts = has_mounts
         self._is_alone = is_alone
         self._secret_memory = secret_memory.SecretMemory(may_mount=in_memory)
         self._formats_devices = formats_devices
@@ -163,7 +156,11 @@ class PodVolumes:
                 metrics.STORAGE_SECONDS.labels(plugin_of(volume), "volume_mount", status).observe(took_s)
 
     async def mounts(self, pod: Pod, container: Container, env: Mapping[str, str]) -> list[Mount]:
-        """Call :func:`mounts_of`. If the server of a subPath is away, only this container waits for it."""
+        """Prepare the volumes for a new run of a container, and call :func:`mounts_of`. If the server of a subPath is
+        away, only this container waits for it."""
+        for volume in filter(_is_made_of_objects, pod.spec.volumes):
+            directory = self._layout.volume(pod.metadata.uid, volume.name)
+            volume_files.prepare_start(directory, self._use(volume, [container]), self._use(volume, _containers(pod)))
         if any(mount.subPath or mount.subPathExpr for mount in container.volumeMounts):
             return await in_own_thread(lambda: mounts_of(self._layout, pod, container, env))
         return mounts_of(self._layout, pod, container, env)
@@ -220,7 +217,13 @@ class PodVolumes:
             return
         if _has_secrets(volume) and not await self._is_used_on_disk(pod, directory):
             self._secret_memory.make(directory)
-        _update(directory, files, pod, volume)
+        self._update(pod, volume, directory, files)
+
+    def _update(self, pod: Pod, volume: Volume, directory: Path, files: Mapping[str, VolumeFile]) -> None:
+        volume_files.update(directory, files, _group_of(pod), self._use(volume, _containers(pod)))
+
+    def _use(self, volume: Volume, containers: Iterable[Container]) -> VolumeUse:
+        return _use_of(volume, containers) if self._has_mounts() else VolumeUse()
 
     async def _is_used_on_disk(self, pod: Pod, directory: Path) -> bool:
         """Whether a running container may have the copy of a volume that a release up to 0.9.0 wrote to the disk."""
@@ -276,11 +279,11 @@ class PodVolumes:
                 with contextlib.suppress(ContainerConfigError):
                     files = await self._files(pod, volume, facts, sources, patient=False)
                     if directory.exists():  # the pod may have been removed meanwhile
-                        _update(directory, files, pod, volume)
+                        self._update(pod, volume, directory, files)
 
     async def _files(
         self, pod: Pod, volume: Volume, facts: LocalPodInfo, objects: PodSources, *, patient: bool
-    ) -> dict[str, _File]:
+    ) -> dict[str, VolumeFile]:
         """Return the files of a volume by path. If ``patient`` is true, wait for objects that do not exist yet, but
         only for volumes that each pod gets at admission.
 
@@ -289,7 +292,7 @@ class PodVolumes:
         """
         may_lack = volume.name.startswith(_GIVEN) and patient  # content that existed before must not disappear
         default_mode, sources = _projections(volume)
-        found: dict[str, _File] = {}
+        found: dict[str, VolumeFile] = {}
         for index, source in enumerate(sources):
             if may_lack and source.HasField("serviceAccountToken") and self._is_alone():
                 continue  # only a majority issues and accepts tokens; a later update adds it
@@ -329,7 +332,7 @@ def _read_env_file(volume: Path, path: str, where: str) -> bytes:
 
 async def _projected(
     pod: Pod, source_id: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
-) -> dict[str, _File]:
+) -> dict[str, VolumeFile]:
     credential = partial(_credential, pod)
     if source.HasField("serviceAccountToken"):
         token = await objects.token(pod, source.serviceAccountToken)
@@ -341,7 +344,7 @@ async def _projected(
         # keeps the host's users out.
         is_for_all = os.geteuid() == 0 and _group_of(pod) is None
         mode = default_mode if is_for_all else _for_its_readers(pod, default_mode)
-        return {path: credential(token.encode(), mode)}
+        return {path: replace(credential(token.encode(), mode), is_token=True)}
     if source.HasField("downwardAPI"):
         return dict(_fields(pod, source.downwardAPI, default_mode, facts))
     if source.HasField("secret"):
@@ -349,7 +352,7 @@ async def _projected(
         secret = await objects.secret(pod, name)
         content = None if secret is None else dict(secret.data)
         files = _keys("Secret", name, source.secret, content, default_mode)
-        return {path: _File(file.data, _for_its_readers(pod, file.mode)) for path, file in files}
+        return {path: VolumeFile(file.data, _for_its_readers(pod, file.mode)) for path, file in files}
     if source.HasField("configMap"):
         name = source.configMap.localObjectReference.name
         found = await objects.config_map(pod, name)
@@ -409,7 +412,7 @@ def _has_secrets(volume: Volume) -> bool:
 
 
 def _is_written(directory: Path) -> bool:
-    return not secret_memory.is_lost(directory) and (directory / _DATA).is_symlink()
+    return not secret_memory.is_lost(directory) and (directory / volume_files.DATA).is_symlink()
 
 
 def _projections(volume: Volume) -> tuple[int, Iterable[VolumeProjection]]:
@@ -444,7 +447,7 @@ def _keys(
     source: ConfigMapProjection | SecretProjection,
     content: Mapping[str, bytes] | None,
     default_mode: int,
-) -> Iterator[tuple[str, _File]]:
+) -> Iterator[tuple[str, VolumeFile]]:
     """Yield the files for the keys of an object."""
     if content is None:
         if not source.optional:
@@ -453,14 +456,14 @@ def _keys(
     for item in source.items or [KeyToPath(key=key, path=key) for key in content]:
         if item.key in content:
             mode = item.mode if item.HasField("mode") else default_mode
-            yield _inside(item.path, "items.path"), _File(content[item.key], mode)
+            yield _inside(item.path, "items.path"), VolumeFile(content[item.key], mode)
         elif not source.optional:
             raise MissingDataError(f"{kind} {name} has no key {item.key!r}")
 
 
 def _fields(
     pod: Pod, source: DownwardAPIProjection, default_mode: int, facts: LocalPodInfo
-) -> Iterator[tuple[str, _File]]:
+) -> Iterator[tuple[str, VolumeFile]]:
     for item in source.items:
         path = item.fieldRef.fieldPath
         if item.HasField("resourceFieldRef"):
@@ -471,7 +474,7 @@ def _fields(
         else:
             text = field_value(item.fieldRef, pod, facts)
         mode = item.mode if item.HasField("mode") else default_mode
-        yield _inside(item.path, "items.path"), _File(text.encode(), mode)
+        yield _inside(item.path, "items.path"), VolumeFile(text.encode(), mode)
 
 
 def _containers(pod: Pod) -> list[Container]:
@@ -491,7 +494,7 @@ def _check_mode(container: Container, name: str, *, is_block: bool) -> None:
         raise VolumeError(f"volume {name} has volumeMode Filesystem, but is specified in volumeDevices")
 
 
-def _credential(pod: Pod, data: bytes, mode: int) -> _File:
+def _credential(pod: Pod, data: bytes, mode: int) -> VolumeFile:
     """Return the file of a token or certificate. If all containers name the same user, or the pod has ``fsGroup``,
     only that user and that group can read the file."""
     of_pod = pod.spec.securityContext
@@ -501,7 +504,7 @@ def _credential(pod: Pod, data: bytes, mode: int) -> _File:
     users = {own.runAsUser if own.HasField("runAsUser") else default for own in contexts}
     owner = users.pop() if len(users) == 1 and os.geteuid() == 0 else None
     is_private = owner is not None or _group_of(pod) is not None
-    return _File(data, 0o600 if is_private else mode, owner)
+    return VolumeFile(data, 0o600 if is_private else mode, owner)
 
 
 def _for_its_readers(pod: Pod, mode: int) -> int:
@@ -523,90 +526,26 @@ def _group_of(pod: Pod) -> int | None:
     return context.fsGroup if context.HasField("fsGroup") and os.geteuid() == 0 else None
 
 
-def _update(directory: Path, files: Mapping[str, _File], pod: Pod, volume: Volume) -> None:
-    """Write the files of a volume. If a container mounts a subPath, replace tokens in place: each new agent renews
-    them, and a new version would empty the mounted directory."""
-    directory.mkdir(parents=True, exist_ok=True)
-    gid, current = _group_of(pod), directory / _DATA
-    mounts = (mount for one in _containers(pod) for mount in one.volumeMounts if mount.name == volume.name)
-    if any(mount.subPath or mount.subPathExpr for mount in mounts):
-        for path in files.keys() & {one.serviceAccountToken.path for one in volume.volumeSource.projected.sources}:
-            if (current / path).is_file() and (current / path).read_bytes() != files[path].data:
-                with tempfile.TemporaryDirectory(prefix="..", dir=directory) as spare:
-                    _write(Path(spare), {path: files[path]}, gid)
-                    Path(spare, path).replace(current / path)
-    _replace(directory, files, gid)
+def _use_of(volume: Volume, containers: Iterable[Container]) -> VolumeUse:
+    with_sub_path: set[str] = set()
+    mount_points: set[PurePosixPath] = set()
+    for container in containers:
+        for mount in container.volumeMounts:
+            if mount.name != volume.name:
+                continue
+            if PurePosixPath(mount.subPath or mount.subPathExpr).parts:
+                with_sub_path.add(container.name)
+            else:
+                mount_points.update(_mount_points_below(mount.mountPath, container))
+    return VolumeUse(with_sub_path, mount_points)
 
 
-def _replace(directory: Path, files: Mapping[str, _File], gid: int | None) -> None:
-    """Replace the content of a volume atomically. Do nothing if it has not changed. Raises OSError."""
-    current = directory / _DATA
-    of_earlier_release = not current.is_symlink()
-    if not of_earlier_release and _holds(current, files, gid):
-        return
-    version = Path(tempfile.mkdtemp(prefix="..", dir=directory))
-    try:
-        _write(version, files, gid)
-    except OSError:
-        remove_tree(version)  # the caller will try again, so do not leave files behind
-        raise
-    _link(current, version.name)
-    names = {path.partition("/")[0] for path in files}
-    for name in names:
-        if not (directory / name).is_symlink():
-            _link(directory / name, f"{_DATA}/{name}")
-    for entry in list(os.scandir(directory)):
-        if entry.name in (_DATA, version.name) or entry.name in names:
-            continue
-        if not (of_earlier_release or entry.is_symlink() or entry.name.startswith("..")):
-            continue  # this is the mount point of another volume, or the subPath of a missing key
-        if entry.is_dir(follow_symlinks=False):
-            remove_tree(Path(entry.path))
-        else:
-            os.unlink(entry.path)
-
-
-def _write(version: Path, files: Mapping[str, _File], gid: int | None) -> None:
-    for directory in (version.parent, version):
-        if gid is not None:
-            os.chown(directory, -1, gid)
-        directory.chmod(0o755 if gid is None else 0o2755)
-    for path, file in files.items():
-        target = version / path
-        target.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with open(descriptor, "wb") as written:
-            written.write(file.data)
-            if gid is not None:
-                os.fchown(descriptor, -1, gid)
-            if file.owner is not None:
-                os.fchown(descriptor, file.owner, -1)
-            os.fchmod(descriptor, _mode(file, gid))
-
-
-def _mode(file: _File, gid: int | None) -> int:
-    return file.mode | 0o440 if gid is not None else file.mode
-
-
-def _holds(current: Path, files: Mapping[str, _File], gid: int | None) -> bool:
-    there = {os.path.relpath(entry.path, current) for entry in files_below(current)}
-    if there != files.keys():
-        return False
-    return all(
-        (current / path).stat().st_mode & 0o7777 == _mode(file, gid) and (current / path).read_bytes() == file.data
-        for path, file in files.items()
-    )
-
-
-def _link(place: Path, target: str) -> None:
-    """Create a link, and replace an existing file or directory. Releases before 0.3.0 created plain files and
-    directories."""
-    if place.is_dir() and not place.is_symlink():
-        remove_tree(place)
-    temporary = place.with_name(f"{_DATA}_tmp")
-    temporary.unlink(missing_ok=True)
-    temporary.symlink_to(target)
-    os.replace(temporary, place)
+def _mount_points_below(mount_path: str, container: Container) -> Iterator[PurePosixPath]:
+    outer = PurePosixPath(mount_path.lstrip("/"))
+    for mount in container.volumeMounts:
+        path = PurePosixPath(mount.mountPath.lstrip("/"))
+        if outer in path.parents and ".." not in path.parts:
+            yield path.relative_to(outer)
 
 
 def _leads_to_volume(layout: Layout, link: Path) -> bool:
@@ -698,6 +637,8 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
             inside = _inside(sub_path, "subPath")
             if not volume.volumeSource.HasField("image"):
                 _make_sub_path(layout, pod, volume, inside)
+            if _is_made_of_objects(volume):
+                inside = volume_files.kept_part(source, container.name, inside)
         read_only = mount.readOnly or _is_made_of_objects(volume) or volume.volumeSource.persistentVolumeClaim.readOnly
         relabel = source.is_relative_to(layout.root) and not is_nfs_mount_point(layout, source)
         path = "/" + _inside(mount.mountPath, "mountPath")

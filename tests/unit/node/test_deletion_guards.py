@@ -15,10 +15,10 @@ from node.images.pulled import PulledImages
 from node.kubelet import eviction
 from node.kubelet.container_worker import ContainerWorker
 from node.layout import Layout
-from node.storage import volumes
 from node.storage.leftovers import release_storage
 from node.storage.mount_points import MountPoints
 from node.storage.persistent_volumes import PersistentVolumes
+from node.storage.volume_files import VolumeFile, VolumeUse, update
 
 pytestmark = pytest.mark.quick
 
@@ -61,9 +61,9 @@ async def test_a_finished_pod_keeps_its_containers_files_unless_it_was_evicted(
 
 
 def test_an_update_of_a_projected_volume_leaves_another_volume_inside_it(tmp_path: Path) -> None:
-    volumes._replace(tmp_path, {"key": volumes._File(b"old", 0o644)}, None)
+    update(tmp_path, {"key": VolumeFile(b"old", 0o644)}, None, VolumeUse())
     data = write(tmp_path / "nested" / "data")
-    volumes._replace(tmp_path, {"key": volumes._File(b"new", 0o644)}, None)
+    update(tmp_path, {"key": VolumeFile(b"new", 0o644)}, None, VolumeUse())
     assert data.exists()
 
 
