@@ -26,7 +26,7 @@ from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodCertificateProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.rules.environment import ContainerConfigError
-from node.storage.pod_sources import Credential, NotNowError
+from node.storage.pod_sources import CLOCK_DIFFERENCE_S_MAX, Credential, NotNowError
 
 __all__ = ["CertificateClient", "PodCertificates"]
 
@@ -42,6 +42,8 @@ _KEY_MAKERS: Final[dict[str, Callable[[], Any]]] = {
 #: A certificate is forgotten if no volume has needed it for this time.
 _UNUSED_S: Final = 3600.0
 _POD_NAME_CHARS_MAX: Final = 200
+#: A certificate that begins in the future is replaced after this time. The signer's clock may still be wrong.
+_WRONG_CLOCK_RETRY_S: Final = 60.0
 
 
 class CertificateClient(Protocol):
@@ -64,20 +66,29 @@ class _Key:
 
 @dataclass(slots=True)
 class _State:
-    """The certificate of one source of a volume. Times are in seconds of the wall clock.
+    """The certificate of one source of a volume.
 
     Attributes:
+        used_at_s, received_at_s: times of the monotonic clock. The other times are the signer's.
         asked: the key for which a request is open.
         refusal: the answer of a signer that has denied a request or has failed. No further request follows.
     """
 
     used_at_s: float = 0.0
     issued: Credential | None = None
+    received_at_s: float = 0.0
+    begins_at_s: float = 0.0
     renew_at_s: float = 0.0
     ends_at_s: float = 0.0
     asked: _Key | None = None
     refusal: str = ""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def is_due(self, clock: Clock) -> bool:
+        wall_s = clock.wall_ms() / 1000
+        if wall_s < self.begins_at_s - CLOCK_DIFFERENCE_S_MAX:
+            return clock.monotonic() - self.received_at_s >= _WRONG_CLOCK_RETRY_S
+        return wall_s >= self.renew_at_s
 
 
 class PodCertificates:
@@ -96,21 +107,21 @@ class PodCertificates:
             NotNowError: the signer has not answered yet, or the control plane is unavailable.
             ContainerConfigError: the signer has refused the request.
         """
-        now_s = self._clock.wall_ms() / 1000
+        now_s = self._clock.monotonic()
         if (pod.metadata.uid, source) not in self._states:
             self._states = {key: one for key, one in self._states.items() if now_s - one.used_at_s < _UNUSED_S}
         state = self._states.setdefault((pod.metadata.uid, source), _State())
         state.used_at_s = now_s
         why = f"waiting for signer {wanted.signerName} to issue a certificate"
         async with state.lock:
-            if now_s >= state.renew_at_s and not state.refusal:
+            if state.is_due(self._clock) and not state.refusal:
                 try:
                     await self._advance(pod, wanted, state)
                 except ApiError as error:
                     why = f"cannot request a certificate of signer {wanted.signerName} now: {error}"
                 except (KeyError, TypeError, ValueError) as error:  # the status was written to the store directly
                     why = f"the answer of signer {wanted.signerName} cannot be read: {error!r}"
-        if state.issued is not None and now_s < state.ends_at_s:
+        if state.issued is not None and self._clock.wall_ms() / 1000 < state.ends_at_s:
             return state.issued
         raise ContainerConfigError(state.refusal) if state.refusal else NotNowError(why)
 
@@ -131,6 +142,8 @@ class PodCertificates:
             state.asked = None
             if condition["type"] == "Issued":
                 state.issued = Credential(key.pem, status["certificateChain"].encode())
+                state.received_at_s = self._clock.monotonic()
+                state.begins_at_s = time_s(status["notBefore"])
                 state.renew_at_s = time_s(status["beginRefreshAt"])
                 state.ends_at_s = time_s(status["notAfter"])
             else:

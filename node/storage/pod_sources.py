@@ -34,6 +34,7 @@ from node.storage.mount_options import restrictions_of
 from node.storage.nfs_volumes import NfsExport
 
 __all__ = [
+    "CLOCK_DIFFERENCE_S_MAX",
     "ApiSources",
     "BoundVolume",
     "Credential",
@@ -49,6 +50,14 @@ __all__ = [
 
 #: A token is renewed after this share of its lifetime.
 _TOKEN_USED: Final = 0.8
+#: The lifetime of a token if the pod names none.
+_TOKEN_LIFE_S: Final = 3_600
+#: Replicas accept a token this long before its time of issue.
+_SKEW_S: Final = 60.0
+#: The clocks of two machines may differ by this time. With a larger difference, one of them is wrong, and tokens are
+#: renewed at the interval below until both agree.
+CLOCK_DIFFERENCE_S_MAX: Final = 300.0
+_WRONG_CLOCK_RETRY_S: Final = 20.0
 #: The number of ClusterTrustBundles in one answer. Each can have a mebibyte.
 _BUNDLES_PER_PAGE: Final = 20
 
@@ -145,11 +154,25 @@ class SourceClient(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _Token:
-    """A cached token. Its times are those of the monotonic clock."""
+    """A cached token, with the times of its receipt on both clocks of this machine."""
 
     text: str
-    renew_at_s: float
-    ends_at_s: float
+    life_s: int
+    expires_at_s: int
+    received_s: float
+    received_wall_ms: int
+
+    def is_fresh(self, clock: Clock) -> bool:
+        """Return whether the token needs no renewal yet. Replicas judge it by their wall clocks, which can jump."""
+        age_s = clock.monotonic() - self.received_s
+        issued_s = self.expires_at_s - self.life_s
+        if abs(issued_s - self.received_wall_ms / 1000) > CLOCK_DIFFERENCE_S_MAX:
+            return age_s < _WRONG_CLOCK_RETRY_S
+        wall_age_s = (clock.wall_ms() - self.received_wall_ms) / 1000
+        return wall_age_s >= -_SKEW_S and max(age_s, wall_age_s) < _TOKEN_USED * self.life_s
+
+    def has_ended(self, clock: Clock) -> bool:
+        return clock.monotonic() - self.received_s >= self.life_s
 
 
 class ApiSources:
@@ -237,10 +260,10 @@ class ApiSources:
         return None
 
     async def token(self, pod: Pod, wanted: ServiceAccountTokenProjection) -> str | None:
-        now_s, life_s = self._clock.monotonic(), wanted.expirationSeconds
+        clock, life_s = self._clock, wanted.expirationSeconds
         key = (pod.metadata.uid, wanted.audience, life_s)
         known = self._tokens.get(key)
-        if known is not None and now_s < known.renew_at_s:
+        if known is not None and known.is_fresh(clock):
             return known.text
         request = api_pb2.CreateTokenRequest(
             namespace=pod.metadata.namespace,
@@ -255,14 +278,14 @@ class ApiSources:
         except NotFoundError:
             return None
         except ApiError as error:
-            if known is not None and now_s < known.ends_at_s:
+            if known is not None and not known.has_ended(clock):
                 return known.text
             raise NotNowError(
                 f"cannot get a token of service account {request.service_account} now: {error}"
             ) from error
-        self._tokens = {key: token for key, token in self._tokens.items() if now_s < token.ends_at_s}
-        left_s = made.expires_at_s - self._clock.wall_ms() / 1000
-        self._tokens[key] = _Token(made.token, now_s + _TOKEN_USED * left_s, now_s + left_s)
+        self._tokens = {key: token for key, token in self._tokens.items() if not token.has_ended(clock)}
+        life_s = life_s or _TOKEN_LIFE_S
+        self._tokens[key] = _Token(made.token, life_s, made.expires_at_s, clock.monotonic(), clock.wall_ms())
         return made.token
 
 

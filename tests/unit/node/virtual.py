@@ -28,6 +28,10 @@ class VirtualClock(ManualClock):
         self.advance(max(0.0, end_s - self._now))
         await self.settle()
 
+    def jump(self, seconds: float) -> None:
+        """Change only the wall clock."""
+        self._wall_ms += round(seconds * 1000)
+
     async def settle(self) -> None:
         """Run all tasks until each of them waits."""
         for _ in range(_TURNS):

@@ -167,6 +167,22 @@ async def test_a_pod_waits_for_its_certificate_which_is_renewed_in_time(n1: Node
     assert await n1.read("key.pem") != key
 
 
+async def test_a_certificate_that_begins_in_the_future_is_replaced(n1: NodeOfCluster, monkeypatch) -> None:
+    clock = n1.cluster.clock
+    await n1.add_pod(podCertificate=WANTED)
+    with monkeypatch.context() as patch:
+        tomorrow_ms = clock.wall_ms() + 86_400_000
+        patch.setattr(clock, "wall_ms", lambda: tomorrow_ms)
+        with pytest.raises(VolumeError):
+            await n1.read("key.pem")
+        await n1.answer()
+        key = await n1.read("key.pem")
+    clock.advance(60)
+    assert await n1.read("key.pem") == key
+    await n1.answer()
+    assert await n1.read("key.pem") != key
+
+
 async def test_a_denied_request_is_reported_and_not_repeated(n1: NodeOfCluster) -> None:
     await n1.add_pod(podCertificate=WANTED)
     with pytest.raises(VolumeError):

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.volumes import LOCAL_PROVISIONER
@@ -17,6 +16,7 @@ from node.storage.device_volumes import FileSystem
 from node.storage.nfs_volumes import NfsExport
 from node.storage.pod_sources import ApiSources, BoundVolume, NotNowError, SharedSources
 from tests.unit.node.support import make_pod
+from tests.unit.node.virtual import VirtualClock
 
 WANTED = ServiceAccountTokenProjection(path="token", expirationSeconds=1_000)
 
@@ -25,7 +25,7 @@ class Replicas:
     """Replicas of the control plane, some of which are behind. Each token is a number."""
 
     def __init__(self) -> None:
-        self.clock = ManualClock()
+        self.clock = VirtualClock()
         self.known_here = True
         #: The claims and volumes, and the older versions that a replica which is behind still has.
         self.specs: dict[str, dict[str, Any]] = {}
@@ -76,6 +76,39 @@ async def test_a_token_is_replaced_when_four_fifths_of_its_life_are_over() -> No
     replicas.clock.advance(20)
     assert await sources.token(pod, WANTED) == "2"
     assert await sources.token(make_pod("b"), WANTED) == "3", "each pod has its own"
+
+
+@pytest.mark.parametrize("jump_s", [-86_400, -120, 900, 86_400])
+async def test_a_token_is_replaced_if_a_jump_of_the_clock_makes_it_invalid(jump_s: int) -> None:
+    replicas = Replicas()
+    sources, pod = ApiSources(replicas, replicas.clock), make_pod("a")
+    assert await sources.token(pod, WANTED) == "1"
+    replicas.clock.jump(jump_s)
+    assert await sources.token(pod, WANTED) == "2"
+    replicas.clock.advance(700)
+    assert await sources.token(pod, WANTED) == "2"
+
+
+@pytest.mark.parametrize("jump_s", [-86_400, 86_400])
+async def test_a_token_from_a_replica_with_a_wrong_clock_is_replaced_after_a_pause(jump_s: int) -> None:
+    replicas, clock = Replicas(), VirtualClock()
+    sources, pod = ApiSources(replicas, clock), make_pod("a")
+    replicas.clock.jump(jump_s)
+    assert [await sources.token(pod, WANTED) for _ in range(2)] == ["1", "1"]
+    replicas.clock.jump(-jump_s)
+    for _ in range(3):
+        clock.advance(20)
+        assert await sources.token(pod, WANTED) == "2"
+
+
+@pytest.mark.parametrize("difference_s", [-240, 240])
+async def test_the_allowed_difference_of_clocks_causes_no_renewal(difference_s: int) -> None:
+    replicas, clock = Replicas(), VirtualClock()
+    sources, pod = ApiSources(replicas, clock), make_pod("a")
+    replicas.clock.jump(difference_s)
+    for _ in range(8):
+        assert await sources.token(pod, WANTED) == "1"
+        clock.advance(100)
 
 
 async def test_without_a_control_plane_a_token_is_used_to_its_end() -> None:
