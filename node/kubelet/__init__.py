@@ -8,5 +8,6 @@ stop signal until the pod gets no more new connections.
 
 ``pod_scope`` has the state that the containers of a pod share. ``api_variables`` and ``service_links`` provide
 environment variables, through ``variable_cache``. ``usage`` measures containers, and ``ignored_fields`` finds fields
-that have no effect here. ``pod_objects`` updates volumes from the node's view.
+that have no effect here. ``pod_objects`` updates volumes from the node's view. ``timers`` lets the next agent continue
+a pod's time limits.
 """

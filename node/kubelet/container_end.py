@@ -17,7 +17,7 @@ from node.kubelet.pod_scope import PodScope
 from node.kubelet.probes import ProbeTarget
 from node.runtime.base import ContainerInfo
 
-__all__ = ["end_container", "end_run"]
+__all__ = ["end_container", "end_run", "grace_left_s"]
 
 log = logging.getLogger("quarterdeck.pods")
 
@@ -58,7 +58,16 @@ async def end_container(
 async def end_run(scope: PodScope, container: Container, info: ContainerInfo, grace_s: float) -> None:
     """Stop a container whose pod lives on. Without a grace period it gets no hook, but it still gets its signal."""
     hooked = container if grace_s else Container(name=container.name)
-    await end_container(scope, hooked, info, max(grace_s, _SIGNAL_S_MIN))
+    # A changed pod may ask for another stop of a run, after an earlier agent has left the first one unfinished.
+    left_s = grace_left_s(scope, f"{info.name}/stop", grace_s, f"{info.id}/{scope.pod.metadata.generation}")
+    await end_container(scope, hooked, info, max(left_s, _SIGNAL_S_MIN))
+
+
+def grace_left_s(scope: PodScope, timer: str, grace_s: float, subject: str = "") -> float:
+    """Begin a grace period, or return the rest of the one that an earlier agent has begun. That agent may not have sent
+    the stop signal, so the signal always gets its time."""
+    left_s = grace_s - scope.timers.elapsed_s(timer, f"{subject}/{grace_s:g}")
+    return max(left_s, min(grace_s, _SIGNAL_S_MIN))
 
 
 def _was_killed(scope: PodScope, info: ContainerInfo) -> bool:

@@ -97,8 +97,9 @@ class ContainerWorker:
             return False
         if not before.name:
             # Agents up to 0.7.0 saved no results. They would have ended a run whose startup probe fails for so long.
-            probe, age_s = self.container.startupProbe, (self._scope.deps.clock.wall_ms() - run.started_at_ms) / 1000
-            view.started = age_s > probe.initialDelaySeconds + (probe.failureThreshold + 1) * probe.periodSeconds
+            probe = self.container.startupProbe
+            startup_s_max = probe.initialDelaySeconds + (probe.failureThreshold + 1) * probe.periodSeconds
+            view.started = self._scope.age_s(run) > startup_s_max
             return False
         if before.HasField("resources"):
             view.size = ContainerSize(before.resources, status.resources)  # a resize may have been interrupted
@@ -252,14 +253,15 @@ class ContainerWorker:
 
     async def _back_off(self, backoff: RestartBackoff, ended: ContainerInfo) -> None:
         scope, view, name = self._scope, self.view, self.container.name
-        pause_s = backoff.after_run(_lasted_s(ended), (ended.image, view.size))
+        since_end_s = scope.timers.elapsed_s(f"{name}/end", ended.id, since_ms=ended.finished_at_ms)
+        pause_s = backoff.after_run(scope.age_s(ended) - since_end_s, (ended.image, view.size))
         if pause_s > 0:
             view.waiting_reason = _BACK_OFF
             view.waiting_message = f"back-off {pause_s:g}s restarting failed container={name}"
             message = f"Back-off restarting failed container {name} in pod {scope.pod.metadata.name}"
             scope.event("Warning", "BackOff", message)
             scope.changed()
-            left_s = pause_s - max(0, scope.deps.clock.wall_ms() - ended.finished_at_ms) // 1000
+            left_s = pause_s - int(since_end_s)
             await run_until_first(scope.deps.clock.sleep(max(0, left_s)), self._until_outdated(ended))
         await scope.confirmed.wait()  # the pod may have been deleted while no agent ran
         if pause_s > 0:
@@ -274,6 +276,7 @@ class ContainerWorker:
             await self._start(order)
         current = view.current
         assert current is not None
+        scope.age_s(current)  # starts the timer, before the wall clock can jump
         if current.state is not ContainerState.RUNNING:
             return current
         scope.changed()

@@ -18,8 +18,9 @@ from node.kubelet.container_config import ContainerConfigs
 from node.kubelet.hooks import HttpGetter
 from node.kubelet.pod_status import ContainerView, usual_waiting_reason
 from node.kubelet.probes import Prober
+from node.kubelet.timers import PodTimers
 from node.rules.environment import ContainerConfigError, MissingDataError
-from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerRuntimeError, ImageError, Runtime
+from node.runtime.base import NO_SANDBOX, NOT_ENFORCED, ContainerInfo, ContainerRuntimeError, ImageError, Runtime
 from node.runtime.log_watcher import LogWatcher
 from node.storage.volumes import VolumeError
 
@@ -83,6 +84,7 @@ class PodScope:
     pod: Pod
     ip: str
     deps: WorkerDeps
+    timers: PodTimers
     changed: Callable[[], None]
     make_sandbox: Callable[[], Awaitable[None]]
     confirmed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -94,6 +96,10 @@ class PodScope:
     @property
     def uid(self) -> str:
         return self.pod.metadata.uid
+
+    def age_s(self, run: ContainerInfo) -> float:
+        """Return the seconds since the start of a container's newest run."""
+        return self.timers.elapsed_s(f"{run.name}/start", run.id, since_ms=run.started_at_ms or run.created_at_ms)
 
     def event(self, event_type: str, reason: str, message: str) -> None:
         """Add an event to the pod."""

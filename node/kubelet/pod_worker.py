@@ -35,7 +35,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from controlplane.pb.k8s.meta_v1_pb2 import Time
 from node import metrics
 from node.dns.pod_names import hostname_of, why_hostname_invalid
-from node.kubelet.container_end import end_container, end_run
+from node.kubelet.container_end import end_container, end_run, grace_left_s
 from node.kubelet.container_worker import ContainerWorker
 from node.kubelet.pod_scope import PodScope, WorkerDeps
 from node.kubelet.pod_status import (
@@ -47,6 +47,7 @@ from node.kubelet.pod_status import (
     usual_waiting_reason,
 )
 from node.kubelet.supervision import watching_the_end
+from node.kubelet.timers import PodTimers
 from node.rules.reconcile import LocalPod, grace_s_of
 from node.rules.resize import Shortage, has_same_size, with_size_of
 from node.rules.restart import RestartBackoff, ephemeral_containers, is_sidecar
@@ -69,6 +70,9 @@ log = logging.getLogger("quarterdeck.pods")
 _TERMINATING_S = 0.2
 #: Controllers whose pods must run permanently.
 _REPLICATED = ("DaemonSet", "ReplicaSet", "StatefulSet")
+#: The interval at which a pod with a deadline saves its timers. A reboot adds at most this time to the deadline.
+_SAVE_TIMERS_S = 60.0
+_DEADLINE_EXCEEDED = "DeadlineExceeded"
 
 
 class PodWorker:
@@ -79,10 +83,18 @@ class PodWorker:
         ip: the pod's address.
         accepted_at_ms: the wall-clock time when this node first saw the pod.
         on_change: is called when :meth:`status` or :meth:`observed` may have changed.
+        timers: the timers of the pod, which an earlier agent may have started. None: the timers are not saved.
     """
 
     def __init__(
-        self, pod: Pod, *, ip: str, accepted_at_ms: int, deps: WorkerDeps, on_change: Callable[[str], None]
+        self,
+        pod: Pod,
+        *,
+        ip: str,
+        accepted_at_ms: int,
+        deps: WorkerDeps,
+        on_change: Callable[[str], None],
+        timers: PodTimers | None = None,
     ) -> None:
         self.uid = pod.metadata.uid
         #: The pod's object as last assigned, with the desired size.
@@ -97,7 +109,10 @@ class PodWorker:
         self._accepted_at_ms = accepted_at_ms
         self._deps = deps
         self._on_change = on_change
-        self._scope = PodScope(pod, ip, deps, self._changed, self._make_sandbox, restart_all=self._ask_for_restart)
+        self._timers = timers or PodTimers(deps.clock)
+        self._scope = PodScope(
+            pod, ip, deps, self._timers, self._changed, self._make_sandbox, restart_all=self._ask_for_restart
+        )
         self._init = {c.name: ContainerWorker(c, self._scope) for c in pod.spec.initContainers}
         self._main = {c.name: ContainerWorker(c, self._scope) for c in pod.spec.containers}
         self._sidecars = [self._init[c.name] for c in pod.spec.initContainers if is_sidecar(c)]
@@ -134,6 +149,7 @@ class PodWorker:
         """Start to work. Adopt the containers that the runtime already has, and the :attr:`stops` of an earlier
         agent. ``is_checked``: the agent that has accepted the pod refuses what it cannot enforce."""
         stops = stops or {}
+        self._active_s()  # starts the timer, because the pod can get a deadline later
         self._add_ephemeral()
         self._adopt({*self._init, *self._main, *self._ephemeral}, stops.get("runs"))
         self._scope.predates_checks = not is_checked and self._has_run
@@ -359,14 +375,20 @@ class PodWorker:
         if self.pod.spec.activeDeadlineSeconds:
             self._deadline = asyncio.get_running_loop().create_task(self._end_at_deadline())
 
+    def _active_s(self) -> float:
+        return self._timers.elapsed_s("active", since_ms=self._accepted_at_ms)
+
     async def _end_at_deadline(self) -> None:
-        active_s = (self._deps.clock.wall_ms() - self._accepted_at_ms) / 1000
-        await self._deps.clock.sleep(max(0.0, self.pod.spec.activeDeadlineSeconds - active_s))
+        deadline_s = self.pod.spec.activeDeadlineSeconds
+        while deadline_s - self._active_s() > _SAVE_TIMERS_S and self.phase not in ("Succeeded", "Failed"):
+            await self._deps.clock.sleep(_SAVE_TIMERS_S)
+            self._timers.save()
+        await self._deps.clock.sleep(max(0.0, deadline_s - self._active_s()))
         if self.phase in ("Succeeded", "Failed"):
             return
         message = "Pod was active on the node longer than the specified deadline"
-        self._scope.event("Normal", "DeadlineExceeded", message)
-        self.stop(self._own_grace_s, failed_reason="DeadlineExceeded", failed_message=message)
+        self._scope.event("Normal", _DEADLINE_EXCEEDED, message)
+        self.stop(self._own_grace_s, failed_reason=_DEADLINE_EXCEEDED, failed_message=message)
 
     async def _run(self) -> None:
         life = asyncio.get_running_loop().create_task(self._run_until_ended())
@@ -425,7 +447,8 @@ class PodWorker:
             while self._beside:
                 self._beside.pop().cancel()
         if not self._restarting.is_set():
-            await self._end_in_order([one for one in self._alive() if one.name in self._init], self._own_grace_s)
+            if sidecars := [one for one in self._alive() if one.name in self._init]:
+                await self._end_in_order(sidecars, grace_left_s(self._scope, "sidecars", self._own_grace_s))
             for worker in self._sidecars:
                 self._show_ended(worker)
 
@@ -560,19 +583,27 @@ class PodWorker:
             if info.pod_uid == self.uid and info.state is not ContainerState.EXITED
         ]
 
+    @property
+    def _is_stop_final(self) -> bool:
+        """Whether the next agent would continue the stop. Otherwise the pod may live on, and a later stop needs its
+        whole grace period."""
+        is_over = self.pod.metadata.HasField("deletionTimestamp") or pod_is_finished(self.pod)
+        return is_over or self._failed[0] == _DEADLINE_EXCEEDED or "pod" in self.stops
+
     async def _take_down(self) -> None:
+        grace_s = grace_left_s(self._scope, "stop", self._grace_s) if self._is_stop_final else self._grace_s
         async with TaskGroup() as beside:
-            leaving = beside.create_task(self._leave_endpoints())
-            await self._end_in_order(self._alive(), self._grace_s)
+            leaving = beside.create_task(self._leave_endpoints(grace_s))
+            await self._end_in_order(self._alive(), grace_s)
             leaving.cancel()
         if self._hurry is not None:
             await self._hurry
         for worker in (*self._workers(), *self._ephemeral.values()):
             self._show_ended(worker)
 
-    async def _leave_endpoints(self) -> None:
+    async def _leave_endpoints(self, grace_s: float) -> None:
         if not self._unrouted.is_set() and self._deps.leave_endpoints is not None:
-            await self._deps.leave_endpoints(self.pod, self._grace_s)
+            await self._deps.leave_endpoints(self.pod, grace_s)
             self._unrouted.set()
 
     async def _end_in_order(self, runs: list[ContainerInfo], grace_s: float) -> None:

@@ -23,6 +23,7 @@ from node import metrics
 from node.kubelet.admission import Rejection, needs_node_object, rejection_of
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pod_worker import PodWorker
+from node.kubelet.timers import PodTimers
 from node.layout import Layout, UnsafeNameError, read_json, write_atomic, write_json
 from node.network.podips import NoAddressError, PodIPs
 from node.rules.pressure import why_refused
@@ -30,6 +31,7 @@ from node.rules.reconcile import DesiredPods, Forget, Start, Stop, Update, grace
 from node.rules.resize import find_shortage
 from node.rules.shutdown import shutdown_order
 from node.rules.static_pods import StaticPods, is_static
+from node.runtime import procs
 from node.runtime.base import ContainerRuntimeError, ContainerState
 from node.storage.device_volumes import release_devices
 from node.storage.leftovers import release_storage
@@ -420,7 +422,10 @@ class NodePods:
                 self._keep(worker)
 
     def _begin(self, pod: Pod, ip: str, accepted_at_ms: int, *, is_checked: bool = True) -> None:
-        worker = PodWorker(pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change)
+        timers = PodTimers(self._deps.clock, self._layout.pod_timers(pod.metadata.uid), procs.boot_id())
+        worker = PodWorker(
+            pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change, timers=timers
+        )
         self.workers[pod.metadata.uid] = worker
         worker.begin(self._saved_stops.get(worker.uid), is_checked=is_checked)
         self._on_change(pod.metadata.uid)

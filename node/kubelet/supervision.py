@@ -55,7 +55,7 @@ async def supervise(
     probes = _RunProbes(scope, container, view, current)
     async with _beside(scope, current, probes.run(after_hook, new=new)):
         ended = await scope.deps.runtime.wait(current.id)
-    if 0 < ended.finished_at_ms < probes.killed_at_ms - _CLOCK_TICK_MS:  # the probe has failed because of the exit
+    if probes.has_killed_after(ended):  # the probe has failed because of the exit
         view.is_unhealthy = False
     return ended
 
@@ -92,13 +92,25 @@ class _RunProbes:
         self._view = view
         self._current = current
         self._target = ProbeTarget(ip=scope.ip, container=container, container_id=current.id)
-        self.killed_at_ms = 0
+        self._killed_at_s: float | None = None
+
+    def has_killed_after(self, ended: ContainerInfo) -> bool:
+        """Return whether the run had already ended when a probe asked for its stop."""
+        if self._killed_at_s is None or not ended.finished_at_ms:
+            return False
+        clock = self._scope.deps.clock
+        since_kill_ms = (clock.monotonic() - self._killed_at_s) * 1000
+        return clock.wall_ms() - ended.finished_at_ms > since_kill_ms + _CLOCK_TICK_MS
 
     async def run(self, after_hook: Callable[[], None], *, new: bool) -> None:
         scope, container, view = self._scope, self._container, self._view
         has_hook = new and container.lifecycle.HasField("postStart")
-        # An adopted container is unhealthy if an earlier agent has begun to stop it.
-        if view.is_unhealthy or (has_hook and not await _post_start(scope, container, self._target)):
+        if view.is_unhealthy:  # an earlier agent has begun to stop the container
+            is_starting = container.HasField("startupProbe") and not view.started
+            failed = container.startupProbe if is_starting else container.livenessProbe
+            await end_run(scope, container, self._current, _grace_s(scope, failed))
+            return
+        if has_hook and not await _post_start(scope, container, self._target):
             await end_run(scope, container, self._current, _grace_s(scope, Probe()))
             return
         after_hook()
@@ -128,14 +140,14 @@ class _RunProbes:
             await self._probe(ProbeKind.READINESS, self._container.readinessProbe)
 
     async def _probe(self, kind: ProbeKind, probe: Probe) -> None:
-        deps, started_ms = self._scope.deps, self._current.started_at_ms
+        deps = self._scope.deps
         await run_probe(
             kind,
             probe,
             self._target,
             deps.prober,
             deps.clock,
-            age_s=max(deps.clock.wall_ms() - started_ms, 0) / 1000 if started_ms else 0.0,
+            age_s=self._scope.age_s(self._current),
             is_ready=kind is ProbeKind.READINESS and self._view.ready,
             on_outcome=self._on_outcome,
             on_result=self._on_result,
@@ -162,7 +174,8 @@ class _RunProbes:
 
     async def _kill(self, kind: ProbeKind, probe: Probe) -> None:
         scope, container = self._scope, self._container
-        self._view.is_unhealthy, self.killed_at_ms = True, scope.deps.clock.wall_ms()
+        self._view.is_unhealthy = True
+        self._killed_at_s = scope.deps.clock.monotonic()
         scope.changed()
         then = "" if policy_of(scope.pod, container) == "Never" else ", will be restarted"
         scope.event("Normal", "Killing", f"Container {container.name} failed {kind.value.lower()} probe{then}")
