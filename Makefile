@@ -49,6 +49,7 @@ endif
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Quarterdeck needs Python 3.14 or newer; this is %s. Try make PYTHON=python3.14 ..., or see docs/operating/install.md" % sys.version.split()[0])'
+	@[ -f $(VENV)/pyvenv.cfg ] || [ -z "$$(ls -A $(VENV) 2>/dev/null)" ] || { echo "$(VENV) is not a virtual environment, and the set-up would empty it. Move it away."; exit 1; }
 	@echo "set-up: making the virtual environment in $(VENV)"
 	@$(PYTHON) -m venv --clear $(VENV) || { echo "The venv module is incomplete; install its package, such as python3.14-venv."; rm -rf $(VENV); exit 1; }
 
@@ -101,13 +102,21 @@ demo: setup ## Show no downtime, scaling and recovery, each with a verdict
 down: setup ## Stop the cluster, and keep its data
 	@$(BIN)/qd local down
 
-clean: ## Stop the cluster, and delete .quarterdeck, .venv, dist and caches
+# Only qd can tell a cluster's files from the user's, so a cluster needs the set-up even here.
+KILLED_RUNS := $(wildcard .quarterdeck/machines/network .quarterdeck/app/disposable)
+BUILT := dist/quarterdeck-*.{whl,tar.gz,tar}
+clean: $(if $(wildcard $(BIN)/qd),,$(if $(KILLED_RUNS)$(wildcard .quarterdeck/cluster.json),setup))
+clean: ## Delete the cluster, .venv, built packages and caches
+## YES=1                   also delete volumes without a question
 	@[ "$${QD_FOLDER-.quarterdeck}" = .quarterdeck ] || [ "$$(realpath -m "$$QD_FOLDER")" = "$$(realpath -m .quarterdeck)" ] || { \
 	  echo "make clean deletes ./.quarterdeck, but QD_FOLDER names another folder. Unset it, or run: qd local down --destroy"; exit 2; }
-	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/machines/network ]; then $(BIN)/qd chaos heal; fi
-	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/cluster.json ]; then $(BIN)/qd local down --destroy --yes; fi
-	@rm -rf .quarterdeck $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist
-	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
+	@$(if $(KILLED_RUNS),$(BIN)/qd chaos heal)
+	@if [ -f .quarterdeck/cluster.json ]; then QD_YES=1 $(BIN)/qd local down --destroy $(if $(filter 1 on yes,$(YES)),--yes); \
+	  elif [ -d .quarterdeck ] && [ -x $(BIN)/qd ]; then $(BIN)/python -m tools.clean .quarterdeck; fi
+	@if [ -f $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV); fi
+	@rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache $(BUILT)
+	@rmdir .quarterdeck dist 2>/dev/null || true
+	@find . -name .quarterdeck -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The text comes from this file: `##@` starts a group, `##` after a target describes it, and `##` below it adds a line.
 help: ## Show this list
@@ -206,7 +215,7 @@ native: $(VENV)/.runtime ## Compile the modules that make writes faster (needs a
 	@$(BIN)/python tools/native.py
 
 dist: setup ## Build the source archive, a portable wheel and a compiled wheel in dist/
-	@rm -rf dist
+	@rm -f $(BUILT)
 	@QD_NATIVE=off $(BIN)/python -m hatchling build
 ifneq ($(QD_NATIVE),off)
 	@$(BIN)/python tools/native.py --if-possible

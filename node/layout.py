@@ -40,6 +40,8 @@
       volume-notes.json                 the claim and the last backup of each persistent volume
       volumes/HANDLE/                   the files of a persistent volume, which outlives pods and agents
 
+A new name here also needs an entry in ``base.agent_state.own_files``.
+
 Container and volume names are DNS labels, so they never begin with a dot. This module checks every name again before it
 becomes a path, because names come over the network. Files are replaced by rename, without fsync. A power failure also
 ends the pods, and an unreadable record then counts as missing.
@@ -59,10 +61,10 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from controlplane.base.agent_state.own_files import is_pod_directory
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.atomic_files import replace_file
 from controlplane.base.files.directories import remove_tree
-from controlplane.base.files.presence import is_dir
 from controlplane.base.formats.json_limits import parse_json
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
@@ -253,7 +255,8 @@ class Layout:
 
     def pod_uids(self) -> list[str]:
         """Return the UIDs of all pods that have a directory."""
-        return sorted(path.name for path in self.pods.iterdir() if is_dir(path) and _SAFE.fullmatch(path.name))
+        paths = self.pods.iterdir()
+        return sorted(path.name for path in paths if _SAFE.fullmatch(path.name) and is_pod_directory(path))
 
     def saved_pods(self) -> list[Pod]:
         """Return the pods as they were last assigned, except those whose files are damaged. Raises OSError."""

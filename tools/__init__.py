@@ -4,6 +4,7 @@
   that they share with the end-to-end tests.
 * ``native``, ``wheel``, ``version``: compile the modules and build the wheel. ``pythons`` tries the wheel.
 * ``changed_python``: the only file that the wheel takes from here; it explains an upgrade of Python to users
+* ``clean``: a step of ``make clean``
 * ``ci``: the stages of ``.ci/run``
 * ``release_check``, with ``release_steps`` and ``release_record``: the blocking set and the rotation
 * ``image``, with ``debian`` and ``oci``: the container image

@@ -24,10 +24,12 @@ from chaos.faults.namespaces import DISPOSABLE
 from chaos.run.machines import start_machines
 from controlplane.base.errors import ConfigError
 from controlplane.base.event_loop.cancellation import keep_cancellation
-from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.files.directories import unmount_below
+from controlplane.base.files.own_files import OwnNames, a_directory, remove_own
 from controlplane.base.rand import SystemRand
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.local_cluster.spec import ARCHIVE, plan
+from controlplane.qd.local_cluster.own_files import archive_files, cluster_files
+from controlplane.qd.local_cluster.spec import ARCHIVE, ClusterSpec, plan
 
 __all__ = ["FOLDER", "ClusterSize", "is_left", "node_names", "own_folder", "remove_cluster", "temporary_cluster"]
 
@@ -36,6 +38,11 @@ FOLDER: Final = "app"
 _KEPT: Final = ("chaos", "lock")
 #: Only this run uses the cluster, so only the labels in the application's own manifests restrict its pods.
 _ONLY_LABELS: Final = "--disable-admission-plugins=DefaultPodSecurity"
+#: What a run creates besides the files of a local cluster.
+_RUN_FILES: Final[OwnNames] = {
+    "host-paths|pulled|unpacked": a_directory,
+    "images": {"pulled-for-this-run-[0-9]+": a_directory, ".+": Path.is_symlink},
+}
 #: The port bases from which a local cluster takes a free one. Each has its own addresses for pods and Services.
 _PORT_BASES: Final = range(20_024, 32_000, 250)
 
@@ -130,12 +137,16 @@ async def temporary_cluster(
                 await run_in_thread(remove_cluster, root)
 
 
+def _spec(port_base: int, nodes: int) -> ClusterSpec:
+    # One replica is enough, because the faults of a local cluster hit only nodes.
+    spec = plan(replicas=1, nodes=nodes, port_base=port_base, tls=True, archive=ARCHIVE)
+    return replace(spec, extra_replica_args=(_ONLY_LABELS,))
+
+
 def _start_local(root: Path, nodes: ClusterSize) -> LocalCluster:
     first = SystemRand().randint(0, len(_PORT_BASES) - 1)
     for port_base in (*_PORT_BASES[first:], *_PORT_BASES[:first]):
-        # One replica is enough, because the faults of a local cluster hit only nodes.
-        spec = plan(replicas=1, nodes=nodes.count, port_base=port_base, tls=True, archive=ARCHIVE)
-        spec = replace(spec, extra_replica_args=(_ONLY_LABELS,))
+        spec = _spec(port_base, nodes.count)
         try:
             LocalCluster(root, spec).check_ports()
         except ConfigError:  # another cluster uses these ports
@@ -165,17 +176,15 @@ def remove_cluster(root: Path) -> bool:
     if machine_cluster.has_machines(root):
         machine_cluster.check_possible("the killed run")
         machine_cluster.remove_machines(root)
+    spec = _spec(_PORT_BASES.start, 0)  # a cluster of machines has no specification
     if LocalCluster.exists(root):
         local = LocalCluster.open(root)
+        spec = local.spec
         for node in local.spec.nodes:
             local.kill_node(node.name)  # nobody needs the pods to end gracefully
         local.down()
     unmount_below(root)
-    for path in [one for one in root.iterdir() if one.name not in (*_KEPT, DISPOSABLE)]:
-        if path.is_dir():
-            remove_tree(path)
-        else:
-            path.unlink()
+    remove_own(root, {**_RUN_FILES, **archive_files(spec), **cluster_files(root, spec)})
     (root / "chaos" / "undo.json").unlink(missing_ok=True)
     (root / DISPOSABLE).unlink(missing_ok=True)
     return existed

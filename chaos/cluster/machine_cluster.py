@@ -130,12 +130,14 @@ class MachineCluster(ClusterDriver):
         """Create the machines. Nothing runs on them yet. Without ``disks_in_memory``, they share the host's disk.
 
         Raises:
-            ConfigError: the release is not available.
+            ConfigError: the release is not available, or a user's files are in the way.
             FaultError, HostsError: a command failed.
         """
         machines = self.machines
-        machines.folder.mkdir(mode=0o711)
+        if any(machines.folder.glob("*")):
+            raise ConfigError(f"the machines need {machines.folder}, but it has other files; choose another --folder")
         (self.root / "network").write_text(json.dumps([self._network, machines.hosts.names]))
+        machines.folder.mkdir(mode=0o711, exist_ok=True)
         machines.hosts.ensure()
         for name in machines.hosts.names:
             machines.stop_forwarding(name)
@@ -298,9 +300,9 @@ def remove_machines(root: Path) -> bool:
                 Machines(folder, hosts).die(name)
             hosts.remove()
         Machines(folder, hosts).remove_pod_logs()
-    if folder.exists():
-        unmount_below(folder)
-        remove_tree(folder)
+        if folder.exists():  # without the record, it is a user's folder
+            unmount_below(folder)
+            remove_tree(folder)
     (root / "chaos" / "undo.json").unlink(missing_ok=True)  # the faults have gone with the machines
     record.unlink(missing_ok=True)
     return existed

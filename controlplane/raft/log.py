@@ -949,5 +949,5 @@ def _publish(disk: Disk, segment: Segment, data: bytes, step: str, reserve: LogR
 
 def _remove_leftovers(disk: Disk) -> None:
     for name in disk.list(WAL_DIR):
-        if name.endswith(_TEMP_SUFFIX):
+        if name.endswith(SEGMENT_SUFFIX + _TEMP_SUFFIX):
             disk.remove(f"{WAL_DIR}/{name}")

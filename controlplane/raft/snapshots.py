@@ -18,6 +18,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import re
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
@@ -263,8 +264,8 @@ SNAPSHOT_DIR = "snapshots"
 SNAPSHOTS_KEPT = 2
 SNAPSHOT_SUFFIX = ".snap"
 _TEMP = f"{SNAPSHOT_DIR}/saving.tmp"
-_TEMP_SUFFIX = ".tmp"
 _PART_SUFFIX = ".part"
+_PART = re.compile(r"[0-9a-f]{16}-[-0-9a-f]+\.part")
 _CORRUPT_SUFFIX = ".corrupt"
 #: Data are synced after this many bytes, so that the log's own syncs never wait for a whole snapshot.
 _SYNC_BYTES = 4 * MIB
@@ -424,9 +425,8 @@ class SnapshotStore:
         self._writer: SnapshotWriter | None = None
         self._receiver: SnapshotReceiver | None = None
         disk.make_dir(SNAPSHOT_DIR)
-        for name in disk.list(SNAPSHOT_DIR):
-            if name.endswith(_TEMP_SUFFIX):
-                disk.remove(f"{SNAPSHOT_DIR}/{name}")
+        if disk.exists(_TEMP):
+            disk.remove(_TEMP)
         # A name that is visible here may not be durable yet, if the process died before the directory's sync but the
         # machine did not.
         disk.fsync_dir(SNAPSHOT_DIR)
@@ -493,7 +493,7 @@ class SnapshotStore:
     def _drop_parts(self, *, keep: str | None = None) -> None:
         for name in self._disk.list(SNAPSHOT_DIR):
             path = f"{SNAPSHOT_DIR}/{name}"
-            if name.endswith(_PART_SUFFIX) and path != keep:
+            if _PART.fullmatch(name) and path != keep:
                 self._disk.remove(path)
 
     def prune(self, in_use: Collection[SnapshotRef] = ()) -> int:

@@ -27,6 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.agent_state.own_files import UNPACKED_IMAGE
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.files.directories import remove_tree
@@ -441,7 +442,8 @@ class ImageStore:
         self._unpacked.mkdir(exist_ok=True, mode=0o700)
         self._unpacked.chmod(0o700)  # programs in it may run as their owner
         found, left = dict[str, Image](), list[Path]()
-        for path in sorted(path for path in self._unpacked.iterdir() if path.is_dir()):
+        own = (path for path in self._unpacked.iterdir() if UNPACKED_IMAGE.fullmatch(path.name))
+        for path in sorted(filter(Path.is_dir, own)):
             value = read_json(path / "image.json") or {}
             digest = get(value, "digest", str)
             if path.name.startswith("."):

@@ -86,7 +86,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Confi
         made = Cluster(qd)
         made.kubectl("apply", *(f"--filename={REPOSITORY / 'examples' / name}.yaml" for name in EXAMPLES))
         yield made
-        qd.ok("local", "down", "--destroy")
+        qd.ok("local", "down", "--destroy", "--yes")
     finally:
         qd.clean_up()
     wait_until(lambda: qd.processes() == [], PATIENCE_S)  # the last shim processes end by themselves

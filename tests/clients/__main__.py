@@ -33,7 +33,7 @@ def our_cluster(directory: Path) -> Iterator[tuple[int, int]]:
     try:
         yield _CLIENT_PORT, _CLIENT_PORT + 1
     finally:
-        down = [*qd, "local", "down", "--destroy"]
+        down = [*qd, "local", "down", "--destroy", "--yes"]
         subprocess.run(down, cwd=directory, check=True, stdout=subprocess.DEVNULL)
 
 

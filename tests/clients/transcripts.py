@@ -237,7 +237,9 @@ def _cluster(directory: Path, port_base: int, *, tls: bool) -> Iterator[None]:
     try:
         yield
     finally:
-        subprocess.run([*qd, "local", "down", "--destroy"], cwd=directory, check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            [*qd, "local", "down", "--destroy", "--yes"], cwd=directory, check=True, stdout=subprocess.DEVNULL
+        )
 
 
 def _environment(port_base: int, *, tls: bool) -> dict[str, str]:

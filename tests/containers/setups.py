@@ -146,7 +146,7 @@ def started(folder: Path, setup: str) -> Iterator[ObservedCluster]:
         account = "/api/v1/namespaces/default/serviceaccounts/default"  # pods are refused until it exists
         wait_until(lambda: cluster.run("get", "--raw", account).returncode == 0, _PATIENCE_S)
         yield cluster
-        cluster.local("down", "--destroy")
+        cluster.local("down", "--destroy", "--yes")
         wait_until(lambda: cluster.qd.processes() == [], _PATIENCE_S)
     finally:
         cluster.qd.clean_up()

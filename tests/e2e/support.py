@@ -127,7 +127,7 @@ class Qd:
     def clean_up(self) -> None:
         """Stop the processes that a failed test has left."""
         if (self.root / "cluster.json").is_file():
-            self.run("local", "down", "--destroy")
+            self.run("local", "down", "--destroy", "--yes")
 
 
 @contextmanager

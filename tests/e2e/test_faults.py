@@ -36,7 +36,7 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
         made.ok("local", "up", "--nodes", "1", "--port-base", PORT_BASE)
         yield made
     finally:
-        made.run("local", "down", "--destroy")
+        made.run("local", "down", "--destroy", "--yes")
 
 
 class Rig:

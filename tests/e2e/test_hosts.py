@@ -38,7 +38,7 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
     try:
         yield made
     finally:
-        made.run("local", "down", "--destroy")
+        made.run("local", "down", "--destroy", "--yes")
 
 
 def ip(*arguments: str) -> str:

@@ -187,7 +187,7 @@ def cluster(
         made.kubectl("create", "deployment", "web", "--image=nginx", "--replicas=2")
         made.kubectl("apply", "-f", str(folder / "pods.yaml"))
         yield made
-        made.local("down", "--destroy")
+        made.local("down", "--destroy", "--yes")
         assert not made.qd.root.exists(), "the user can remove the files of all users of containers"
     finally:
         made.qd.clean_up()

@@ -65,7 +65,7 @@ def running(folder: Path, *options: str) -> Iterator[Qd]:
         yield made
     finally:
         made.run("chaos", "heal")
-        made.run("local", "down", "--destroy")
+        made.run("local", "down", "--destroy", "--yes")
 
 
 @pytest.fixture(scope="module")

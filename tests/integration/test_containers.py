@@ -178,7 +178,7 @@ def test_a_service_of_containers_is_read_watched_over_adopted_and_put_away(qd: Q
     assert all(after[name]["restartCount"] == 0 for name in web)
 
     # Nothing remains: no process, no mount and no network.
-    qd.ok("local", "down", "--destroy")
+    qd.ok("local", "down", "--destroy", "--yes")
     assert not qd.root.exists()
     wait_until(lambda: qd.processes() == [], PATIENCE_S)  # the last shim processes end by themselves
     assert traces("ip", "-brief", "link", of="qdpods79") == []

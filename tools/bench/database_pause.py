@@ -112,7 +112,7 @@ class _Database:
 
     def measure(self, data: Path, size_gb: float, kind: str) -> None:
         with ExitStack() as stack:
-            stack.callback(self._qd, "local", "down", "--destroy")
+            stack.callback(self._qd, "local", "down", "--destroy", "--yes")
             self._qd("local", "up", "--replicas", 1, "--nodes", 1, "--port-base", self._context.port_base)
             node = LocalCluster.open(self._folder / FOLDER).node_dir("node-1")
             stack.enter_context(scratch_file_system(kind, round((2.5 * size_gb + 7) * 1e9), node / "volumes"))

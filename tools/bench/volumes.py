@@ -63,7 +63,7 @@ def _round(context: BenchContext, folder: Path) -> None:
         qd("local", "up", "--replicas", "1", "--nodes", "1", "--port-base", str(context.port_base))
         _measure(context, folder, qd, run)
     finally:
-        qd("local", "down", "--destroy")
+        qd("local", "down", "--destroy", "--yes")
 
 
 def _measure(context: BenchContext, folder: Path, qd: Callable[..., float], run: Callable[..., float]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,6 +19,8 @@ log = logging.getLogger("quarterdeck.volumes")
 
 _FILE: Final = "volume-notes.json"
 _FORMAT: Final = 1
+#: The name of a directory whose volume has moved or was restored; see ``volume_history.retired_handle``.
+_RETIRED: Final = re.compile(r".*\.(data|replaced)-[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +30,11 @@ class VolumeNote:
     handle: str
     claim: str = ""
     backup_ms: int = 0
+
+    @property
+    def may_be_in_use(self) -> bool:
+        """A retired directory has a claim in its note only if a pod has used it again, after an undo."""
+        return bool(self.claim) or not _RETIRED.fullmatch(self.handle)
 
     def __str__(self) -> str:
         what = f"the volume {self.handle} of " + (f"the claim {self.claim}" if self.claim else "an unknown claim")

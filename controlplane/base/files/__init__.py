@@ -5,5 +5,6 @@
 - ``presence`` tells a missing file from one that cannot be examined.
 - ``directories`` changes directories that less privileged programs can also write to. ``memory_links`` puts a directory
   into memory without a mount.
+- ``own_files`` removes only our own files from a folder that a user has chosen.
 - ``log_files`` limits the log of a process.
 """

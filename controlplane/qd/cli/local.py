@@ -6,6 +6,7 @@ import asyncio
 import shlex
 import signal
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 import click
@@ -13,19 +14,27 @@ from rich.console import Console
 
 from controlplane.base.agent_state.volume_notes import volumes_in
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.own_files import a_directory, describe_kept, find_own
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.qd.cli.recovery_options import old_access_option
 from controlplane.qd.cli_common.common import CliSettings, coroutine, err, settings_of
 from controlplane.qd.cli_common.example_files import ExampleFile
-from controlplane.qd.cli_common.options import Seconds, destructive_options, may_proceed, output_option, print_report
+from controlplane.qd.cli_common.options import (
+    Seconds,
+    destructive_options,
+    has_terminal,
+    may_proceed,
+    output_option,
+    print_report,
+)
 from controlplane.qd.cli_common.tables import table
 from controlplane.qd.local_cluster import etcdctl, hints
 from controlplane.qd.local_cluster.cluster import FOLDER, LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
 from controlplane.qd.local_cluster.kubeconfig import shared_address, write_kubeconfig
-from controlplane.qd.local_cluster.losses import refuse_founding
+from controlplane.qd.local_cluster.losses import only_copies, refuse_founding
 from controlplane.qd.local_cluster.spec import ARCHIVE, HOSTS, RUNTIMES, STORE_VARIABLE, STORES
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.procedures.bring_up import bring_up
@@ -161,10 +170,28 @@ def _warn_about_machine(root: Path, nodes: int) -> None:
         err.print(warning)
 
 
-def _name_volumes(cluster: LocalCluster, nodes: list[str]) -> None:
-    for node in nodes:
-        for note in volumes_in(cluster.node_dir(node)):
-            err.print(f"this deletes {note}")
+def _name_volumes(state_dirs: Iterable[Path]) -> bool:
+    """Name the volumes that a command deletes. Return whether one of them may be in use."""
+    notes = [note for state_dir in state_dirs for note in volumes_in(state_dir)]
+    for note in notes:
+        err.print(f"this deletes {note}")
+    return any(note.may_be_in_use for note in notes)
+
+
+def _name_losses(cluster: LocalCluster) -> bool:
+    """Name what goes with a cluster, besides its present objects. Return whether that may be an only copy."""
+    has_volumes = _name_volumes(find_own(cluster.root, {"nodes": {"node-[0-9]+": a_directory}}))
+    folders = only_copies(cluster)
+    for folder in folders:
+        err.print(f"this deletes the earlier state in {folder}, which may be the only copy")
+    return has_volumes or bool(folders)
+
+
+def _may_delete(action: str, *, is_only_copy: bool, dry_run: bool, yes: bool) -> bool:
+    """Like ``may_proceed``, but an only copy needs ``yes`` or an answer on a terminal. Raises ConfigError."""
+    if is_only_copy and not (dry_run or yes or has_terminal()):
+        raise ConfigError(f"nothing was stopped or deleted. To delete the data named above, add {hints.yes()}")
+    return may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=is_only_copy)
 
 
 def _place_of(archive: str) -> str:
@@ -213,25 +240,29 @@ async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
 
 
 @local.command()
-@click.option("--destroy", is_flag=True, help="Also remove the data.")
+@click.option("--destroy", is_flag=True, help="Also delete the data, volumes and default archive.")
 @destructive_options
 @click.pass_context
 @coroutine
 async def down(context: click.Context, destroy: bool, dry_run: bool, yes: bool) -> None:
-    """Stop every process of the cluster. `up` starts it again with the same data."""
+    """Stop every process of the cluster. `up` starts it again with the same data.
+
+    With --destroy, your own files, backup locations and saved snapshots stay in the folder. A script needs --yes if
+    the cluster has volumes, or data from before a restore.
+    """
     cluster = settings_of(context).local()
     count = len(cluster.running())
-    action = f"stop {count} processes" + (f", and delete {cluster.root} with all data and volumes" if destroy else "")
-    if destroy:
-        _name_volumes(cluster, [one.name for one in cluster.spec.nodes])
-    if not may_proceed(action, dry_run=dry_run, yes=yes or not destroy):
+    action = f"stop {count} processes" + (f", and delete the cluster in {cluster.root}" if destroy else "")
+    is_only_copy = destroy and _name_losses(cluster)
+    if not _may_delete(action, is_only_copy=is_only_copy, dry_run=dry_run, yes=yes or not destroy):
         return
     for name in cluster.down():
         err.print(f"{name} did not stop in time and was killed")
     err.print(f"stopped {count} processes" if count else "nothing was running")
     if destroy:
         cluster.destroy()
-        err.print(f"removed {cluster.root}")
+        kept = describe_kept(cluster.root)
+        err.print(f"removed the cluster; {kept}" if kept else f"removed {cluster.root}")
 
 
 @local.command()
@@ -343,12 +374,15 @@ async def add_node(context: click.Context) -> None:
 @click.pass_context
 @coroutine
 async def remove_node(context: click.Context, name: str, dry_run: bool, yes: bool) -> None:
-    """Stop a node agent with its pods, delete what it has, volumes too, and its Node object."""
+    """Stop a node agent with its pods, delete what it has, volumes too, and its Node object.
+
+    A script needs --yes if the node has volumes.
+    """
     settings = settings_of(context)
     cluster = settings.local()
     action = f"remove the node {cluster.node(name).name} with its pods and volumes"
-    _name_volumes(cluster, [name])
-    if not may_proceed(action, dry_run=dry_run, yes=yes):
+    is_only_copy = _name_volumes([cluster.node_dir(name)])
+    if not _may_delete(action, is_only_copy=is_only_copy, dry_run=dry_run, yes=yes):
         return
     cluster.remove_node(name)
     client = GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials())

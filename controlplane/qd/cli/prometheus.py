@@ -37,6 +37,7 @@ from controlplane.qd.cli_common.included_files import included_folder
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster import prometheus as local_prometheus
 from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.own_files import has_run_prometheus
 from controlplane.qd.local_cluster.prometheus import PROMETHEUS
 from controlplane.qd.machine.api_address import load_address
 from controlplane.transport.tls import TlsFiles
@@ -105,7 +106,7 @@ async def prometheus(
         click.echo(text, nl=False)
         return
     contents = {"prometheus.yml": text.encode(), **{name: path.read_bytes() for name, path in files.items()}}
-    written = _write(folder, contents, force=force or run)
+    written = _write(folder, contents, force=force or (local is not None and run and has_run_prometheus(local.root)))
     if local is not None and run:
         await _run(local, written[0].resolve())
     else:

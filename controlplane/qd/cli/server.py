@@ -38,6 +38,7 @@ from controlplane.qd.machine.etcd_access import choose_store, etcd_of
 from controlplane.qd.machine.flags import merge_flags, remove_flags
 from controlplane.qd.machine.founding import choose_settings, found
 from controlplane.qd.machine.own_certificates import expulsion_of, refuse_duplicate
+from controlplane.qd.machine.own_files import refuse_users_files
 from controlplane.qd.machine.programs import is_serving
 from controlplane.qd.machine.reconfigure import reconfigure
 from controlplane.qd.machine.removed import is_removed, return_advice
@@ -149,6 +150,7 @@ def read_machine_settings(config: Path | None, options: dict[str, Any]) -> tuple
             words[f"remove_{key}s"] = names
     words |= typed
     folder = _data_folder(words.pop("data_dir", None)).absolute()
+    refuse_users_files(folder)
     return folder, words
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,6 +12,7 @@ import click
 from controlplane.base.agent_state.duplicates import DuplicateMachineError
 from controlplane.base.agent_state.volume_notes import VolumeNote
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.own_files import describe_kept
 from controlplane.client import GrpcClient
 from controlplane.qd.cli_common.common import coroutine, err, settings_of
 from controlplane.qd.cli_common.options import confirm, destructive_options, may_proceed
@@ -21,15 +21,13 @@ from controlplane.qd.machine.own_certificates import may_be_copy, refuse_duplica
 from controlplane.qd.machine.removal import leave_cluster
 from controlplane.qd.machine.removed import is_removed
 from controlplane.qd.machine.settings import MachineSettings, default_folder, pki_of
-from controlplane.qd.machine.uninstall import delete_data, own_files, stop_machine
+from controlplane.qd.machine.uninstall import delete_data, stop_machine
 from controlplane.qd.machine.volumes import volumes_on_disk
 from controlplane.transport.tls import Reloader
 
 __all__ = ["uninstall"]
 
 _EVERYTHING: Final = "the only control-plane replica, and with it ALL OBJECTS OF THE CLUSTER"
-#: The name of a directory whose volume has moved or was restored; see ``volume_history.retired_handle``.
-_RETIRED: Final = re.compile(r".*\.(data|replaced)-[0-9]+")
 
 
 @click.command()
@@ -44,8 +42,9 @@ async def uninstall(
 ) -> None:
     """Remove Quarterdeck from this machine: its processes, pods, mounts, network settings, service and data.
 
-    A control-plane replica leaves its cluster first. The Python package and files of other programs stay. A machine
-    with persistent volumes is refused: move them with `qd drain NODE --move-volumes`, or add --delete-volumes.
+    A control-plane replica leaves its cluster first. The Python package, your own files, backup locations and saved
+    snapshots stay. A machine with persistent volumes is refused: move them with `qd drain NODE --move-volumes`, or add
+    --delete-volumes.
     """
     folder = (data_dir or settings_of(context).folder or default_folder()).absolute()
     machine = MachineSettings.load(folder)
@@ -58,7 +57,7 @@ async def uninstall(
     volumes = await _volumes(folder, machine)
     err.print(_losses(folder, machine, volumes))
     has_original = may_be_copy(folder, machine) if dry_run else is_copy
-    if not (delete_volumes or has_original) and any(map(_may_be_in_use, volumes)):
+    if not (delete_volumes or has_original) and any(one.may_be_in_use for one in volumes):
         raise ConfigError(
             f"nothing was removed, because {machine.name} has persistent volumes. To keep their data, first run "
             f"`qd drain {machine.name} --ignore-daemonsets --move-volumes` on a machine with a control-plane replica. "
@@ -85,14 +84,10 @@ async def uninstall(
             ] * machine.node
             for command in commands:
                 err.print(f"if {condition}, run on a machine with a control-plane replica: {command}")
-    for path in delete_data(folder):
-        err.print(f"kept, because it may belong to others: {path}")
+    delete_data(folder)
+    if kept := describe_kept(folder):
+        err.print(kept)
     err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
-
-
-def _may_be_in_use(volume: VolumeNote) -> bool:
-    """A retired directory has a claim in its note only if a pod has used it again, after an undo."""
-    return bool(volume.claim) or not _RETIRED.fullmatch(volume.handle)
 
 
 async def _is_copy(folder: Path, machine: MachineSettings) -> bool:
@@ -114,14 +109,13 @@ async def _volumes(folder: Path, machine: MachineSettings) -> list[VolumeNote]:
 
 
 def _losses(folder: Path, machine: MachineSettings, volumes: list[VolumeNote]) -> str:
-    folders = [f"{path.relative_to(folder)}/" for path in own_files(folder) if path.is_dir()]
     ends = "the network of the kubelet's pods" if machine.kubelet else "all pods here"
     lines = [
         f"This ends {ends}, and deletes from {folder}:",
-        f"  everything in {', '.join(folders)}",
+        "  the logs, images and files of pods, and the data from before restores",
         f"  {len(volumes)} persistent volumes",
         *(f"    {one}" for one in volumes),
-        "  the keys and the snapshots of this machine",
+        "  the keys and the automatic snapshots of this machine",
     ]
     if etcd_of(folder) is not None:
         lines.append("  one control-plane replica; the cluster's objects, including its Secrets, stay in etcd")

@@ -9,6 +9,7 @@ Start with ``cluster``. ``spec`` has its names and addresses, and ``programs`` t
 - Access: ``kubeconfig``, ``etcdctl``.
 - Other programs: ``etcd``, ``containerd``, ``containerd_image``, ``prometheus``.
 - Restores: ``losses``, ``restore``, ``etcd_restore``, ``installation``, ``replaced``, ``snapshot_file``.
+- Removal: ``own_files``.
 - Messages: ``hints``, ``facts``.
 - ``faults`` has the means by which experiments break such a cluster.
 - ``old_processes`` refuses a start beside a release that is too old.

@@ -18,6 +18,8 @@ Layout of the folder::
       containerd/               images and containers, if nodes run them (containerd.py)
       relay/                    the relay's configuration and statistics, if there is a relay (relay.py)
 
+The folder may also have a user's files. ``own_files`` lists the names that a removal takes.
+
 All methods are synchronous. They return quickly, except those that are documented to wait. They do not wait until the
 cluster *serves* requests: that takes requests over the network, so the caller (``cli``) does it. The command lines of
 the processes are in ``programs`` and ``etcd``.
@@ -28,7 +30,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -39,10 +40,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from controlplane.base import failpoints
+from controlplane.base.agent_state.own_files import AGENT_FILES
 from controlplane.base.errors import ConfigError
 from controlplane.base.files.atomic_files import replace_file
-from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.files.directories import unmount_below
 from controlplane.base.files.log_files import LOG_FILE_VARIABLE
+from controlplane.base.files.own_files import remove_own
 from controlplane.base.files.presence import exists, is_dir, is_file
 from controlplane.base.files.private_files import write_private_text
 from controlplane.base.processes.options import split_address
@@ -53,7 +56,7 @@ from controlplane.local import native, pods, ports
 from controlplane.local.environment import environment
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import catches, stat_of
-from controlplane.qd.local_cluster import etcd, hints, programs
+from controlplane.qd.local_cluster import etcd, hints, own_files, programs
 from controlplane.qd.local_cluster.containerd import Containerd, ContainerdError
 from controlplane.qd.local_cluster.faults.clocks import Clocks
 from controlplane.qd.local_cluster.faults.hosts import Hosts
@@ -397,7 +400,7 @@ class LocalCluster:
         """Return the configuration file of the local cloud provider, which users may change."""
         path = self.root / "cloud.yaml"
         if not exists(path):
-            write_private_text(path, f"loadBalancers: {self.spec.load_balancers}\ninstances: cluster.json\n")
+            write_private_text(path, own_files.cloud_settings(self.spec))
         return path
 
     def state(self, name: str) -> str:
@@ -537,21 +540,23 @@ class LocalCluster:
         unmount_below(self.root / "nodes")  # unmount what agents had mounted for containers that were about to start
 
     def destroy(self) -> None:
-        """Remove the folder. Call :meth:`down` first.
+        """Remove the cluster's files, and the folder if it is empty then. Call :meth:`down` first.
 
         Raises:
-            ProcessError: a process is running, or the folder cannot be removed, for example because of a mount in it.
+            ProcessError: a process is running, or a file cannot be removed.
         """
         still = self.running()
         if still:
             raise ProcessError(f"still running: {', '.join(still)}; stop the cluster first")
-        for place in sorted((self.root / "replicas").glob("*")):
+        small_disks = [image.with_suffix("") for image in self.root.glob("replicas/r*.disk")]
+        for place in (*small_disks, *self.root.glob("replicas/r*.mount")):
             if os.path.ismount(place):  # left by a chaos fault that was not undone
                 _unmount(place)
+        data = own_files.cluster_files(self.root, self.spec)
         try:
             for directory in self.root.glob("nodes/*/pods"):
                 unmount_below(directory)  # a killed agent leaves the Secrets of its pods in memory
-            remove_tree(self.root)
+            remove_own(self.root, {**own_files.CHAOS_FILES, **own_files.archive_files(self.spec), **data})
         except OSError as error:
             raise ProcessError(f"{self.root} was not removed: {error}") from error
 
@@ -559,7 +564,7 @@ class LocalCluster:
         """Delete a replica's data, as if its disk was lost. Refused while the replica runs."""
         if self.processes.pid(self.replica(name).name) is not None:
             raise ProcessError(f"{name} is running; kill it before its disk is destroyed")
-        shutil.rmtree(self.replica_dir(name), ignore_errors=True)
+        remove_own(self.replica_dir(name), own_files.REPLICA_FILES)
 
     @staticmethod
     def set_aside(directory: Path) -> Path | None:
@@ -577,7 +582,7 @@ class LocalCluster:
         """Delete a store member's data, as if its disk was lost. Refused while the member runs."""
         if self.processes.pid(self._named(name, self.spec.store).name) is not None:
             raise ProcessError(f"{name} is running; kill it before its disk is destroyed")
-        shutil.rmtree(self.store_dir(name), ignore_errors=True)
+        remove_own(self.store_dir(name), own_files.ETCD_FILES)
 
     def renew_token(self) -> None:
         """Give the cluster a new identity after a restore, with the same names and addresses. Refused while replicas
@@ -651,7 +656,7 @@ class LocalCluster:
         with self._changing_spec():
             self.become(self.spec.without_node(name))
             with contextlib.suppress(OSError):  # files that cannot be removed do no harm
-                remove_tree(self.node_dir(name))
+                remove_own(self.node_dir(name), AGENT_FILES)
 
 
 def _close(root: Path) -> None:

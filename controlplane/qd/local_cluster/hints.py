@@ -11,7 +11,7 @@ import shutil
 import sys
 from pathlib import Path
 
-__all__ = ["MADE", "options", "program", "remove", "start"]
+__all__ = ["MADE", "options", "program", "remove", "start", "yes"]
 
 #: The Makefile sets this variable for the commands that it runs.
 MADE = "QD_RUN_BY_MAKE"
@@ -40,6 +40,11 @@ def start(**shape: object) -> str:
 def remove() -> str:
     """Return the command that removes the cluster of the folder."""
     return "make clean" if _made() else "qd local down --destroy"
+
+
+def yes() -> str:
+    """Return the words with which a script confirms a deletion."""
+    return "YES=1" if _made() else "--yes"
 
 
 def program() -> str:

@@ -14,9 +14,11 @@ from typing import Final
 
 from controlplane.base.agent_state.lineage import agent_trace, release_agent
 from controlplane.base.errors import ConfigError
+from controlplane.base.files.own_files import OwnNames, a_directory, find_own
 from controlplane.base.files.presence import exists, glob
 from controlplane.qd.local_cluster import hints
 from controlplane.qd.local_cluster.cluster import LocalCluster
+from controlplane.qd.local_cluster.own_files import archive_files
 
 __all__ = [
     "DAMAGE",
@@ -26,6 +28,7 @@ __all__ = [
     "is_damaged",
     "is_refused",
     "note_complete",
+    "only_copies",
     "refuse_founding",
 ]
 
@@ -34,6 +37,8 @@ DAMAGE: Final = re.compile(r"replica \S+ stopped: .*(damaged|is missing|/CORRUPT
 #: The last message of a replica that the other members refuse (``raft.member_directory``, ``raft.storage``).
 _REFUSAL: Final = re.compile(r"was removed from the cluster at index|has lived before, as|is superseded:")
 _COMPLETE_FILE: Final = "run/members-complete"
+#: The data that a restore or :func:`begin_empty` has set aside.
+_EARLIER_DATA: Final[OwnNames] = {"before-restore-[0-9]+": a_directory, "replicas|etcd": {".+-old-[0-9]+": a_directory}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +117,19 @@ def begin_empty(cluster: LocalCluster) -> None:
     cluster.renew_token()
 
 
+def only_copies(cluster: LocalCluster) -> list[Path]:
+    """Return the folders that a removal of the cluster deletes, although they have more than its present objects."""
+    archived = _archived_clusters(cluster)
+    loss = find_loss(cluster)
+    is_present_state = len(archived) == 1 and not (loss and loss.is_majority)
+    return [*find_own(cluster.root, _EARLIER_DATA), *([] if is_present_state else archived)]
+
+
+def _archived_clusters(cluster: LocalCluster) -> list[Path]:
+    """Return the folder of each cluster whose replicas have written to the default archive."""
+    return sorted({path.parents[1] for path in find_own(cluster.root, archive_files(cluster.spec))})
+
+
 def note_complete(cluster: LocalCluster) -> None:
     """Record that all replicas are members now."""
     (cluster.root / _COMPLETE_FILE).touch()
@@ -144,6 +162,8 @@ def _trace(cluster: LocalCluster) -> Path | str | None:
         return kubeconfig
     if not cluster.archive_location:
         return None
+    if archive_files(cluster.spec):  # snapshots that a user has saved there outlive their cluster
+        return cluster.archive_location if _archived_clusters(cluster) else None
     from controlplane.recovery.repository import clusters_at  # a slow import
 
     return cluster.archive_location if clusters_at(cluster.archive_location) else None

@@ -16,5 +16,6 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
 - Maintenance runs under ``maintenance_lock``, with the clients in ``admin``:
   ``upgrade`` and ``upgrade_steps``, ``rotation_steps``, ``move_steps``, ``restore_steps``, ``removal``,
   ``reconfigure``. They check ``status``, ``programs`` and ``volumes``.
-- Leaving and returning: ``uninstall``, ``cleanup``, ``removed``, ``rejoin``, ``lost_machines``, ``hardware``.
+- Leaving and returning: ``uninstall``, ``own_files``, ``cleanup``, ``removed``, ``rejoin``, ``lost_machines``,
+  ``hardware``.
 """

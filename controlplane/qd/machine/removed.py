@@ -8,10 +8,12 @@ from typing import Final
 
 from controlplane.base.agent_state.volume_notes import volumes_in
 from controlplane.base.errors import ConfigError
-from controlplane.base.files.presence import exists, glob
+from controlplane.base.files.own_files import find_own
+from controlplane.base.files.presence import exists
 from controlplane.base.host.system import sync_directory
 from controlplane.base.security.pki import write_private
 from controlplane.local.processes import ProcessError
+from controlplane.qd.local_cluster.own_files import PKI_FILES
 from controlplane.qd.machine.backups import KEYS_FILE
 from controlplane.qd.machine.etcd_access import etcd_of
 from controlplane.qd.machine.settings import MachineSettings, backups_of, pki_of
@@ -54,7 +56,8 @@ def delete_keys(folder: Path) -> None:
     try:
         mark_removed(folder)
     finally:  # also on a full disk
-        for path in (*glob(pki_of(folder).folder, "**/*.key"), folder / "kubeconfig", backups_of(folder) / KEYS_FILE):
+        keys = [path for path in find_own(pki_of(folder).folder, PKI_FILES) if path.suffix == ".key"]
+        for path in (*keys, folder / "kubeconfig", backups_of(folder) / KEYS_FILE):
             path.unlink(missing_ok=True)
         with suppress(ConfigError):  # the file is damaged
             if etcd_of(folder) is not None:

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
-from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.files.directories import remove_tree, unmount_below
+from controlplane.base.files.directories import unmount_below
+from controlplane.base.files.own_files import remove_own
 from controlplane.base.files.presence import is_dir
 from controlplane.pb.etcd.rpc_pb2 import Member
-from controlplane.qd.machine import trial
 from controlplane.qd.machine.cluster import JoinedReplica
 from controlplane.qd.machine.etcd_access import etcd_of
-from controlplane.qd.machine.hardware import HARDWARE_FILE
 from controlplane.qd.machine.movable.standing import remove_addresses
+from controlplane.qd.machine.own_files import machine_files
 from controlplane.qd.machine.routes import remove_network
 from controlplane.qd.machine.running import REPLICA, MachineProcesses, processes_of, stop_command
 from controlplane.qd.machine.settings import MachineSettings
@@ -23,18 +22,7 @@ from controlplane.qd.machine.unit import remove_unit
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import WAL_DIR, identity_on_disk
 
-__all__ = ["delete_data", "member_of", "own_files", "stop_machine"]
-
-#: Everything that Quarterdeck creates in a machine's folder. The settings come last, so that an interrupted removal
-#: can be repeated.
-_OURS: Final = (
-    "node", "replica", "outbox", "pki", f"backups/{'[0-9a-f]' * 16}*", "backups/cluster-keys.json*",
-    "backups/.fetching", "run/agent.json", "run/command.json", "run/replica.json", "log/agent.log*", "log/replica.log*",
-    "kubeconfig", "moved.json", "upgrade.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
-    "before-restore-*", "before-new-cluster-*", "old-access.json",
-    "movable-addresses", ".tmp-*-????????", "backups/.tmp-*-????????", "run/.tmp-*-????????",
-    HARDWARE_FILE, "restored-from", "restore.json", trial.FOLDER, "cluster-settings.json", "machine.json",
-)  # fmt: skip
+__all__ = ["delete_data", "member_of", "stop_machine"]
 
 
 def member_of(folder: Path, machine: MachineSettings, members: Sequence[Member]) -> Member | None:
@@ -71,31 +59,16 @@ def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], No
         remove_network(folder, machine)
 
 
-def own_files(folder: Path) -> list[Path]:
-    """Return the entries that :func:`delete_data` deletes. A linked or mounted subfolder is not searched, because other
-    machines and clusters may keep their backups on the same disk."""
-    found = (path for pattern in _OURS for path in sorted(folder.glob(pattern)))
-    return [one for one in found if one.parent == folder or not (one.parent.is_symlink() or one.parent.is_mount())]
-
-
-def delete_data(folder: Path) -> list[Path]:
-    """Delete the machine's files, and the folder if it is empty then. Return the remaining entries. Links are not
-    followed, and mounted file systems keep their files. Those below ``node`` are unmounted.
+def delete_data(folder: Path) -> None:
+    """Delete the machine's own files, and the folder if it is empty then. File systems below ``node`` are unmounted,
+    and keep their files.
 
     Raises:
         ConfigError: a file cannot be deleted.
     """
     try:
-        for path in own_files(folder):
-            if path.is_symlink() or not path.is_dir():
-                path.unlink()
-                continue
-            if path.name == "node":
-                unmount_below(path)
-            remove_tree(path)
+        if not (folder / "node").is_symlink():
+            unmount_below(folder / "node")
+        remove_own(folder, machine_files(folder))
     except OSError as error:
         raise ConfigError(f"cannot delete {error.filename}: {error.strerror}; then run this command again") from error
-    for path in (folder / "backups", folder / "run", folder / "log", folder):
-        with suppress(OSError):  # the folder is missing, has other files, or is a mount point
-            path.rmdir()
-    return sorted(folder.glob("*"))

@@ -23,7 +23,7 @@ import click
 from click.core import ParameterSource
 
 from controlplane.base.errors import ConfigError, StorageError
-from controlplane.base.files.presence import exists
+from controlplane.base.files.own_files import refuse_taken_names, remove_own
 from controlplane.client import GrpcClient
 from controlplane.client.interface import UnavailableError
 from controlplane.local import pods, ports
@@ -36,6 +36,7 @@ from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.faults.unhealed import refuse_broken
 from controlplane.qd.local_cluster.losses import begin_empty, note_complete, refuse_founding
 from controlplane.qd.local_cluster.old_processes import refuse_old_processes
+from controlplane.qd.local_cluster.own_files import cluster_files
 from controlplane.qd.local_cluster.spec import ARCHIVE, RELAY, ClusterSpec, plan
 from controlplane.qd.old_access.decision import OldAccess
 from controlplane.qd.old_access.granting import finish_grants, save_grants
@@ -102,8 +103,8 @@ async def bring_up(
     wanted = with_recipients(plan(**shape, archive=archive), archive_recipients)
     if is_new:
         refuse_plain_archive(wanted)
+        refuse_taken_names(root, cluster_files(root, wanted), "--folder")
         LocalCluster(root, wanted).check_ports()
-    before_us = exists(root)
     cluster = _open_or_create(root, wanted)
     if archive_recipients is not None:
         cluster.become(with_recipients(cluster.spec, archive_recipients))
@@ -115,7 +116,7 @@ async def bring_up(
             refuse_founding(cluster, cluster.names)
     except StorageError:  # the archive cannot be read
         if is_new:
-            _forget(cluster, whole=not before_us)
+            _forget(cluster)
         raise
     await refuse_old_processes(cluster)
     before = cluster.running()
@@ -159,7 +160,7 @@ async def bring_up(
     except Exception:
         _undo(cluster, before, had_pods=had_pods)
         if is_new:
-            _forget(cluster, whole=not before_us)
+            _forget(cluster)
         raise
     finally:
         reservation.close()
@@ -175,12 +176,10 @@ def _is_default(name: str) -> bool:
     return context is not None and context.get_parameter_source(name) in (None, ParameterSource.DEFAULT)
 
 
-def _forget(cluster: LocalCluster, *, whole: bool) -> None:
-    """Remove a cluster that never served. Otherwise the next start would have to use the options that failed."""
-    if whole:
-        cluster.destroy()
-    else:
-        (cluster.root / "cluster.json").unlink(missing_ok=True)
+def _forget(cluster: LocalCluster) -> None:
+    """Remove a cluster that never served. Otherwise the next start would have to use the options that failed. An
+    archive and reports of chaos runs are older than this cluster, and stay."""
+    remove_own(cluster.root, cluster_files(cluster.root, cluster.spec))
 
 
 def _open_or_create(root: Path, wanted: ClusterSpec) -> LocalCluster:

@@ -52,6 +52,9 @@ def test_the_volumes_in_memory_are_removed_with_the_cluster(
     link.parent.mkdir(parents=True)
     memory_links.link_to_memory(link)
     memory = link.readlink()
+    if remove is remove_machines:
+        monkeypatch.setattr(Hosts, "mine", lambda _: False)
+        (tmp_path / "cluster" / "network").write_text("[1, []]")
     remove(tmp_path / "cluster")
     assert not memory.exists()
 

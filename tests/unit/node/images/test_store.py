@@ -220,7 +220,7 @@ async def test_the_next_agent_finds_what_was_unpacked_but_not_what_was_begun(
 ) -> None:
     save(folder / "a.tar", "a:1")
     image = await (await opened(tmp_path, clock)).ensure("a:1")
-    (tmp_path / "unpacked" / ".half").mkdir()
+    (tmp_path / "unpacked" / ".half_x1z").mkdir()
     (folder / "a.tar").unlink()
     again = await opened(tmp_path, clock)
     assert (await again.ensure("a:1")).root == image.root
@@ -260,13 +260,13 @@ async def test_an_image_that_cannot_be_removed_is_still_had(
 
 
 async def test_what_else_is_in_its_directory_is_left_alone(tmp_path: Path, folder: Path, clock: ManualClock) -> None:
-    (tmp_path / "unpacked").mkdir()
+    (tmp_path / "unpacked/logos").mkdir(parents=True)
     (tmp_path / "unpacked/notes").write_text("mine")
     save(folder / "a.tar", "a:1")
     store = await opened(tmp_path, clock)
     assert (await store.ensure("a:1")).root.is_dir()
     await store.close()
-    assert "notes" in unpacked(tmp_path)
+    assert {"notes", "logos"} <= set(unpacked(tmp_path))
 
 
 @pytest.mark.quick

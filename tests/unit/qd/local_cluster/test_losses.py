@@ -10,7 +10,7 @@ from controlplane.qd.local_cluster.losses import begin_empty, note_complete, ref
 from tests.unit.qd.local_cluster.losses_support import advice_of, cluster_with
 
 TRACES = ["nodes/node-1/lineage", "nodes/node-1/ranges.json", "nodes/gone/volumes/pvc-1", "kubeconfig",
-          "archive/00000000000000ab/snapshots"]  # fmt: skip
+          "archive/00000000000000ab/log/0000000000000001-2.qdlog"]  # fmt: skip
 
 
 @pytest.mark.parametrize("store", ["embedded", "etcd"])

@@ -12,7 +12,7 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
 from controlplane.pb.etcd.rpc_pb2 import Member
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.qd.machine import backups, etcd_access, rejoin, removal, restored, uninstall
+from controlplane.qd.machine import backups, etcd_access, rejoin, removal, restored
 from controlplane.qd.machine.settings import MachineSettings
 from controlplane.recovery.names import SnapshotName
 from tests.unit.qd.cli.commands import qd
@@ -61,14 +61,6 @@ def test_a_machine_that_joins_another_cluster_keeps_the_keys_and_data_of_its_for
     rejoin._set_aside(tmp_path, MACHINE, MagicMock(), print, is_own=False, is_related=False)
     kept = [path.read_text() for name in ("pki/ca.key", "wal/1") for path in tmp_path.glob(f"replica/*/{name}")]
     assert (kept, earlier.exists()) == (["key", "log"], True)
-
-
-def test_uninstall_removes_a_link_and_not_the_data_behind_it(tmp_path: Path) -> None:
-    linked = write(tmp_path / "disk/wal")
-    (tmp_path / "m1").mkdir()
-    (tmp_path / "m1/replica").symlink_to(linked.parent)
-    assert uninstall.delete_data(tmp_path / "m1") == []
-    assert linked.exists()
 
 
 def test_a_dry_run_of_uninstall_deletes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import shutil
 import sys
 from contextlib import nullcontext
 from dataclasses import replace
@@ -185,14 +184,17 @@ def test_the_last_replica_asks_again_if_it_had_promised_others(folder: Path, mem
 def test_an_interrupted_removal_can_be_repeated(
     folder: Path, members: list[Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(path: Path) -> None:
-        shutil.rmtree(path)
-        if path.name == "pki":
+    def interrupted(path: Path, *, missing_ok: bool = False) -> None:
+        unlink(path, missing_ok=missing_ok)
+        if path.name == "admin.key":
             raise OSError(errno.EIO, "input/output error")
 
+    unlink = Path.unlink
     members += [member(1, MACHINE.address), member(2, "127.0.0.2")]
-    monkeypatch.setattr(uninstall, "remove_tree", interrupted)
-    assert "run this command again" in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").output
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "unlink", interrupted)
+        said = qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").output
+    assert "run this command again" in said
     assert qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").exit_code == 0
     assert not folder.exists()
 

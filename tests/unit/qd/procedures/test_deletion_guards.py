@@ -16,7 +16,7 @@ from controlplane.local.processes import ProcessError
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim, Pod
 from controlplane.qd.cli_common.common import CliSettings
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.procedures import bring_up
+from controlplane.qd.local_cluster.spec import plan
 from controlplane.qd.procedures.eviction import NodeEviction
 from controlplane.qd.procedures.volumes import claims
 from tests.unit.qd.cli.commands import qd
@@ -45,10 +45,10 @@ async def test_a_restored_volume_stays_if_its_claim_may_have_been_created(is_unk
 def test_a_dry_run_deletes_nothing_of_a_local_cluster(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = MagicMock(node_dir=lambda _: tmp_path)
-    cluster.destroy.side_effect = cluster.remove_node.side_effect = AssertionError("data was deleted")
+    cluster = LocalCluster.create(tmp_path, plan(replicas=1, nodes=1, port_base=21_000, tls=False))
     monkeypatch.setattr(CliSettings, "local", lambda _: cluster)
     assert qd("local", *command.split(), "--dry-run").stdout.startswith("would ")
+    assert LocalCluster.open(tmp_path).names == ["r1", "node-1"]
 
 
 def test_the_data_of_running_processes_is_not_destroyed(tmp_path: Path) -> None:
@@ -57,9 +57,3 @@ def test_the_data_of_running_processes_is_not_destroyed(tmp_path: Path) -> None:
         LocalCluster.destroy(cluster)
     with pytest.raises(ProcessError, match="is running"):
         LocalCluster.destroy_store_data(cluster, "etcd-1")
-
-
-def test_a_failed_first_start_keeps_a_folder_that_existed_before(tmp_path: Path) -> None:
-    cluster = MagicMock(root=tmp_path)
-    bring_up._forget(cluster, whole=False)
-    cluster.destroy.assert_not_called()
