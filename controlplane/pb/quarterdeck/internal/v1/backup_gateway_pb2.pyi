@@ -30,7 +30,7 @@ class GatewayJobs(_message.Message):
     JOBS_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     settings: _builtins.str
-    """The backup settings as JSON. Only the first request has them."""
+    """The backup settings as JSON. Each request with jobs has them."""
     @_builtins.property
     def node(self) -> _core_v1_pb2.Node:
         """Empty for the jobs that the gateway runs by itself."""
