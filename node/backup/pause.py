@@ -30,6 +30,7 @@ _HELPER: Final = Path(__file__).with_name("resume_helper.py")
 _AT_REST: Final = frozenset("TtZX")
 #: How often, and at which interval, to look for threads that still run. A thread that waits for a disk stops later.
 _CHECKS_MAX: Final = 100
+_HELPER_END_S: Final = 5.0
 _CHECK_S: Final = 0.01
 _PROBE_WAIT_S: Final = 0.2
 
@@ -171,10 +172,21 @@ async def paused(containers: Sequence[ContainerInfo], limit_s: float, clock: Clo
     finally:
         to_helper.close()
         with keep_cancellation():
-            if (code := await helper.wait()) != 0:  # the helper has missed later processes, or was killed
+            if (code := await _end_of(helper)) != 0:  # the helper has missed later processes, or was killed
                 await resume(containers)
     if code != 0:
         raise TimeoutError
+
+
+async def _end_of(helper: asyncio.subprocess.Process) -> int:
+    """Return the helper's exit code. The pods are paused until then, so a helper that hangs is killed."""
+    with contextlib.suppress(TimeoutError, ProcessLookupError):
+        if helper.returncode is None:
+            os.kill(helper.pid, signal.SIGCONT)
+        await asyncio.wait_for(helper.wait(), _HELPER_END_S)
+    if helper.returncode is None:
+        _signal(helper.pid, signal.SIGKILL)
+    return await helper.wait()
 
 
 async def mapped_inodes(containers: Sequence[ContainerInfo]) -> set[int]:

@@ -7,14 +7,14 @@ import asyncio
 import logging
 import weakref
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.event_loop.cancellation import despite_cancellation, keep_cancellation
+from controlplane.base.event_loop.cancellation import despite_cancellation, keep_cancellation, shielded
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.backup import hooks, pause
@@ -29,6 +29,8 @@ log = logging.getLogger("quarterdeck.backup")
 _OUTPUT_MAX: Final = 200
 #: A runtime gets this much time to end a hook after its timeout.
 _GRACE_S: Final = 10
+#: The process that undoes freezes gets this much time to start, and to end.
+_THAW_S: Final = 30.0
 
 
 class VolumeJobError(QuarterdeckError):
@@ -140,7 +142,10 @@ class PodQuiescer:
         volumes = [path for path in map(self._layout.persistent_volume, handles) if path.is_mount()]
         arguments = (max(timeouts_s) + _GRACE_S, self._layout.root, self._layout.persistent, *volumes)
         async with helper_process("thaw_helper.py", *arguments) as (reports, requests):
-            if not await reports.readline():
+            ready = b""
+            with suppress(TimeoutError):
+                ready = await asyncio.wait_for(reports.readline(), _THAW_S)
+            if not ready:
                 raise OSError("no hook was run, because the process that undoes freezes failed; see the agent's log")
             counting = asyncio.create_task(self._count_thaws(reports))
             try:
@@ -148,7 +153,8 @@ class PodQuiescer:
             finally:
                 requests.write(b"\n")
                 with keep_cancellation():
-                    await despite_cancellation(counting)
+                    await despite_cancellation(run_until_first(shielded(counting), self._clock.sleep(_THAW_S)))
+                counting.cancel()
 
     async def _count_thaws(self, reports: asyncio.StreamReader) -> None:
         async for _ in reports:

@@ -36,6 +36,8 @@ LINGER: Final = signal.SIGUSR1
 _PAUSE_S: Final = 0.5
 #: The interval at which a running server is checked.
 _CHECK_S: Final = PROGRESS_S
+#: A server that has not begun to show progress after this time hangs.
+_START_S: Final = 60.0
 #: A server that uses more memory is replaced, so that clients cannot take the memory of the node.
 MEMORY_BYTES_MAX = 1024**3
 #: The time for the server to end before it is killed, and the interval at which this is checked.
@@ -89,8 +91,9 @@ class IngressProcess:
         self._silence.on_change(self._tell_silence)
         #: The state that the process has got, and the rest of its line if the pipe was full.
         self._told = self._unsent = b""
-        #: How long the process has written nothing, without the pauses of this one. None: it is starting.
-        self._quiet_s: float | None = None
+        #: How long the process has written nothing, without the pauses of this one, and the limit for that.
+        self._quiet_s = 0.0
+        self._quiet_s_max = _START_S
         self._checked_s = 0.0
         #: Whether the next process accepts the objects of a replica without a quorum.
         self.lists_stale = False
@@ -168,10 +171,11 @@ class IngressProcess:
         now_s = self._clock.monotonic()
         if (process.stdout.read() or b"").endswith(b"."):
             self._quiet_s = PROGRESS_S  # the dot may be this old
-        elif self._quiet_s is not None:
+            self._quiet_s_max = HUNG_S
+        else:
             self._quiet_s += min(now_s - self._checked_s, _CHECK_S)
         self._checked_s = now_s
-        return self._quiet_s is not None and self._quiet_s >= HUNG_S
+        return self._quiet_s >= self._quiet_s_max
 
     def _start(self) -> None:
         self._link = MetricsLink(self._clock)
@@ -190,7 +194,8 @@ class IngressProcess:
             )
         for pipe in filter(None, (self._process.stdin, self._process.stdout)):
             os.set_blocking(pipe.fileno(), False)
-        self._quiet_s = None
+        self._quiet_s = 0.0
+        self._quiet_s_max = _START_S
         self._told = self._unsent = b""
         log.info("event=ingress-process-started pid=%d", self._process.pid)
 

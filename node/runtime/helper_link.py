@@ -23,7 +23,7 @@ class HelperLink:
         self._socket.setblocking(False)
         self.error = ""
 
-    async def messages(self) -> AsyncIterator[tuple[str, str, list[int]]]:
+    async def messages(self, silent_s_max: float) -> AsyncIterator[tuple[str, str, list[int]]]:
         """Yield the word, the text and the descriptors of each message, until the program runs or has failed."""
         while True:
             descriptors = array.array("i")
@@ -31,7 +31,9 @@ class HelperLink:
             try:
                 data, rights, _, _ = self._socket.recvmsg(_MESSAGE_BYTES_MAX, room, socket.MSG_CMSG_CLOEXEC)
             except BlockingIOError:
-                await self._readable()
+                if not await self._is_readable_within(silent_s_max):
+                    self.error = f"the process that starts the container has not answered for {silent_s_max:g} s"
+                    return
                 continue
             except ConnectionResetError:  # the process was killed before it read the permission
                 continue
@@ -46,13 +48,16 @@ class HelperLink:
             else:
                 self.error += text
 
-    async def _readable(self) -> None:
+    async def _is_readable_within(self, limit_s: float) -> bool:
         loop, readable = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._socket, readable.set)
         try:
-            await readable.wait()
+            await asyncio.wait_for(readable.wait(), limit_s)
+        except TimeoutError:
+            return False
         finally:
             loop.remove_reader(self._socket)
+        return True
 
     def permit(self) -> None:
         """Let the container's first process go on."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from node.layout import Layout
 from node.runtime import host_files, procs
@@ -18,6 +19,9 @@ from node.runtime.runs import ContainerRun
 from node.runtime.stdio import container_streams, hold_terminal
 
 __all__ = ["HelperStarts"]
+
+#: A helper that is silent for this time hangs. Then the start fails, so the helper is killed.
+_START_S: Final = 240.0
 
 
 class HelperStarts:
@@ -78,7 +82,7 @@ class HelperStarts:
                 helper, descriptor = self._spawn_helper(run, config, given, network, shared)
             link = HelperLink(descriptor)
             try:
-                async for word, text, descriptors in link.messages():
+                async for word, text, descriptors in link.messages(_START_S):
                     if word == spec.STARTED:
                         if int(text) != helper:
                             self._reap(helper)

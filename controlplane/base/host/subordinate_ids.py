@@ -18,6 +18,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.host.trials import despite_timeouts
+
 __all__ = ["ID_MAX", "SubordinateIds", "find", "first_id"]
 
 #: The highest ID in a user namespace. ID 0 is the user, and all others are subordinate IDs.
@@ -64,7 +66,9 @@ def find() -> SubordinateIds:
             return SubordinateIds(why_none=f"{file} has no range for the user {uid}: {advice}")
         as_root += [program, str(first)]
     try:
-        done = subprocess.run([*as_root, "true"], capture_output=True, timeout=_TRIAL_S, check=False)
+        done = despite_timeouts(
+            lambda: subprocess.run([*as_root, "true"], capture_output=True, timeout=_TRIAL_S, check=False)
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         return SubordinateIds(why_none=str(error))
     if done.returncode != 0:

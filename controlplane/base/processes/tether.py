@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import socket
 import subprocess
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,8 @@ __all__ = ["TetheredProgram", "tethered"]
 _HELPER: Final = Path(__file__).parents[1] / "tether_helper.py"
 _LINE_BYTES_MAX: Final = 4 << 20
 _ERROR_LINES_MAX: Final = 50
+#: The helper kills an interrupted program after five seconds. After this time, the helper itself hangs.
+_END_S: Final = 10.0
 #: The event loop keeps only weak references to tasks, and these may outlive a cancelled caller.
 _endings: Final[set[asyncio.Task[None]]] = set()
 
@@ -54,6 +58,14 @@ class TetheredProgram:
         """Send SIGINT, and SIGKILL after five seconds."""
         assert self._process.stdin is not None
         self._process.stdin.close()
+        if not self.has_ended:
+            self._signal_group(signal.SIGCONT)
+            asyncio.get_running_loop().call_later(_END_S, self._signal_group, signal.SIGKILL)
+
+    def _signal_group(self, number: int) -> None:
+        if not self.has_ended:  # otherwise the ID may belong to another group
+            with suppress(ProcessLookupError, PermissionError):  # it has just ended, or belongs to another user
+                os.killpg(self._process.pid, number)
 
     async def wait(self) -> int:
         """Discard the rest of the output, and return the exit code."""

@@ -1,6 +1,8 @@
 """Programs that must not outlive their parent."""
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
 
@@ -8,6 +10,7 @@ import psutil
 import pytest
 
 from controlplane.base.processes.tether import tethered
+from tests.fakes.loop_time import skip_time_until_done
 from tests.waiting import eventually
 
 
@@ -63,3 +66,24 @@ os.register_at_fork(after_in_child=lambda: os._exit(99))
 uvloop.run(main())
 """
     assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False).stdout == "0\n"
+
+
+async def test_the_block_ends_although_the_program_and_its_helper_are_frozen():
+    async with asyncio.timeout(60), tethered(["sh", "-c", "echo $$; exec sleep 600"]) as program:
+        pid = int(await program.output.readline())
+        os.killpg(program.helper_pid, signal.SIGSTOP)
+    assert not psutil.pid_exists(pid)
+
+
+async def test_a_prefix_that_never_starts_the_helper_is_killed():
+    async def run():
+        async with tethered(["true"], prefix=["sh", "-c", "echo; exec sleep 600"]) as program:
+            await program.output.readline()
+            has_started.set()
+        return program.has_ended
+
+    has_started = asyncio.Event()
+    running = asyncio.create_task(run())
+    await has_started.wait()
+    await skip_time_until_done(running)
+    assert running.result()

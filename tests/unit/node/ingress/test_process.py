@@ -97,8 +97,9 @@ def test_the_real_server_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-async def test_a_server_that_stops_showing_progress_is_replaced() -> None:
-    async with running(["sh", "-c", "printf .; exec cat >/dev/null"]) as (api, process):
+@pytest.mark.parametrize("progress", ["", "."])
+async def test_a_server_that_shows_no_progress_is_replaced(progress: str) -> None:
+    async with running(["sh", "-c", f"printf '{progress}'; exec cat >/dev/null"]) as (api, process):
         await api.put_ingress("shop", defaultBackend=backend("web"))
         await api.until(lambda: process.pid)
         first = process.pid
