@@ -39,8 +39,9 @@ _BLOCK_BYTES = 32 << 10
 _ZEROS = bytes(_BLOCK_BYTES)
 _THREADS_MAX = 8
 _PROGRESS_S = 0.5
-#: See ``files_helper``, which reads this file after a restore.
+#: See ``files_helper``, which reads these files after a restore.
 _LINKS = ".quarterdeck-link-targets"
+_XATTRS = ".quarterdeck-xattr-names"
 
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _REPLACED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -99,6 +100,10 @@ def _xattrs(path: str) -> dict[str, bytes]:
             raise
         return {}
     return {name: os.getxattr(path, name, follow_symlinks=False) for name in names}
+
+
+def _is_odd(text: str) -> bool:
+    return "\ufffd" in os.fsencode(text).decode(errors="replace")
 
 
 def _write_back(file: int, offset: int, length: int, flags: int) -> None:
@@ -283,7 +288,12 @@ class Copier:
     def _is_saved(self, path: str, facts: os.stat_result) -> bool:
         saved = self._saved.get(path)
         is_plain = facts.st_ino not in self._mapped and facts.st_mtime_ns in _USUAL_TIMES_NS
-        return is_plain and saved is not None and saved.version == _version(facts)
+        return is_plain and saved is not None and saved.version == _version(facts) and not self._has_twin_xattrs(path)
+
+    def _has_twin_xattrs(self, path: str) -> bool:
+        """restic may store two odd names as one. Then it does not count the file as skipped, even if it skips it."""
+        entry = self._entries.get(path)
+        return entry is not None and len(entry.xattrs) > 1 and sum(map(_is_odd, entry.xattrs)) > 1
 
     def _looks_saved(self, path: str, size: int, mtime_ns: int) -> bool:
         """Whether ``restic backup --ignore-inode`` takes a file's data from the parent snapshot."""
@@ -330,7 +340,7 @@ class Copier:
         return {
             "has_changed": has_changed,
             "clones": self._clones,
-            "has_odd_links": bool(self._odd_links()),
+            "has_odd_names": bool(self._odd_links() or self._odd_xattrs()),
             "unsaved_bytes": sum(unsaved.values()),
             "busy_bytes": sum(busy.values()),
             "disguised_bytes": sum(disguised.values()),
@@ -403,15 +413,20 @@ class Copier:
             self._count_new_file()
             saved |= dict.fromkeys(paths, self._build_file(tree, paths))
         for handle, targets in self._odd_links().items():
-            if f"{handle}/{_LINKS}" in self._entries:
-                raise OSError(errno.EEXIST, "backups need this name, so delete the file", f"{handle}/{_LINKS}")
-            with open(f"{tree}/{handle}/{_LINKS}", "x", encoding="ascii") as file:
-                json.dump(targets, file)
+            self._write_list(tree, f"{handle}/{_LINKS}", targets)
+        for handle, xattrs in self._odd_xattrs().items():
+            self._write_list(tree, f"{handle}/{_XATTRS}", xattrs)
         for path, entry in reversed(self._entries.items()):
             self.done_files += 1
             _set_metadata(f"{tree}/{path}", entry, saved[path].mtime_ns if path in saved else entry.facts.st_mtime_ns)
         self._saved, self._is_built = saved, True
         return sum(len(paths) for inode, paths in names.items() if inode not in self._copies)
+
+    def _write_list(self, tree: str, path: str, content: object) -> None:
+        if path in self._entries:
+            raise OSError(errno.EEXIST, "backups need this name, so delete the file", path)
+        with open(f"{tree}/{path}", "x", encoding="ascii") as file:
+            json.dump(content, file)
 
     def _count_new_file(self) -> None:
         self.done_files += 1
@@ -442,9 +457,18 @@ class Copier:
         """Return the link targets that are not UTF-8, by volume and path. restic before 0.16 damages them."""
         found: dict[str, dict[str, str]] = defaultdict(dict)
         for path, entry in self._entries.items():
-            if entry.link_target and "\ufffd" in os.fsencode(entry.link_target).decode(errors="replace"):
+            if entry.link_target and _is_odd(entry.link_target):
                 handle, _, inside = path.partition("/")
                 found[handle][os.fsencode(inside).hex()] = os.fsencode(entry.link_target).hex()
+        return found
+
+    def _odd_xattrs(self) -> dict[str, dict[str, dict[str, str]]]:
+        """Return the extended attributes whose names are not UTF-8, by volume and path. restic damages these names."""
+        found: dict[str, dict[str, dict[str, str]]] = defaultdict(dict)
+        for path, entry in self._entries.items():
+            if odd := {os.fsencode(name).hex(): value.hex() for name, value in entry.xattrs.items() if _is_odd(name)}:
+                handle, _, inside = path.partition("/")
+                found[handle][os.fsencode(inside or ".").hex()] = odd
         return found
 
     def describe(self) -> dict[str, dict[str, int]]:

@@ -40,6 +40,7 @@ _INDEXES: Final = ".backup-indexes"
 #: A replica on the same disk may need this much for its log and a snapshot.
 _REPLICA_BYTES: Final = 2048 * MIB
 _WATCH_S: Final = 0.25
+_SILENT_S: Final = 600.0
 
 
 def _reserve_bytes(directory: Path) -> int:
@@ -56,7 +57,8 @@ class VolumeSurvey:
     Attributes:
         has_changed: whether a file has changed since the previous survey.
         clones: whether the file system can clone files.
-        has_odd_links: whether the target of a symbolic link is not UTF-8. Only a snapshot of the copy preserves it.
+        has_odd_names: whether a link target or the name of an extended attribute is not UTF-8. Only a snapshot of the
+            copy preserves it.
         unsaved_bytes: the size of the files that the parent may lack.
         busy_bytes: the part of these files that will probably change again soon.
         disguised_bytes: the part that has the same size and modification time as in the parent.
@@ -64,7 +66,7 @@ class VolumeSurvey:
 
     has_changed: bool
     clones: bool
-    has_odd_links: bool
+    has_odd_names: bool
     unsaved_bytes: int
     busy_bytes: int
     disguised_bytes: int
@@ -84,7 +86,7 @@ class VolumeCopy:
 
     async def _call(self, *request: object) -> Any:
         self._requests.write(json.dumps(request).encode() + b"\n")
-        async for line in self._answers:
+        while line := await self._next_line():
             match json.loads(line):
                 case {"progress": [files, size_bytes]}:
                     self._tell(f"preparing: examined {files} files and {size_text(size_bytes)}")
@@ -93,6 +95,13 @@ class VolumeCopy:
                 case {"result": result}:
                     return result
         raise OSError("the process that copies the volume has ended unexpectedly; see the agent's log")
+
+    async def _next_line(self) -> bytes:
+        """The controller does not limit a job during its turn, so a helper that hangs would keep the turn."""
+        try:
+            return await asyncio.wait_for(self._answers.readline(), _SILENT_S)
+        except TimeoutError:
+            raise OSError(f"the process that copies the volume has made no progress for {_SILENT_S:g} s") from None
 
     async def load_index(self, parent: str) -> bool:
         """Read the index, if it describes the snapshot ``parent``. Return whether that is a snapshot of a copy."""

@@ -16,7 +16,7 @@ from typing import Final
 from controlplane.base.host import subordinate_ids
 from controlplane.base.processes.tether import tethered
 
-__all__ = ["VolumeScan", "dig_holes", "flush", "move", "repair_links", "scan"]
+__all__ = ["VolumeScan", "dig_holes", "flush", "move", "repair_names", "scan"]
 
 log = logging.getLogger("quarterdeck.backup")
 
@@ -50,8 +50,9 @@ async def dig_holes(directory: Path, progress: Callable[[str], None]) -> None:
     await _run("dig", str(directory), progress=progress)
 
 
-async def repair_links(directory: Path) -> None:
-    """Give the symbolic links of a restored volume the targets that restic before 0.16 cannot store."""
+async def repair_names(directory: Path) -> None:
+    """Give a restored volume the link targets and the names of extended attributes that restic cannot store."""
+    await _run("xattrs", str(directory))
     if link := await _run("links", str(directory)):
         log.warning("event=link_target_damaged link=%s advice=%r", link, "the backup lacks the target; correct it")
 

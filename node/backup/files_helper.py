@@ -2,6 +2,7 @@
 
     python -IS files_helper.py scan DIRECTORY            print the newest modification time in milliseconds
     python -IS files_helper.py links DIRECTORY           repair link targets; print the links that stay damaged
+    python -IS files_helper.py xattrs DIRECTORY          repair the names of extended attributes
     python -IS files_helper.py dig DIRECTORY             turn blocks of zeros into holes
     python -IS files_helper.py move DIRECTORY TARGET     rename a directory
 
@@ -11,6 +12,7 @@ Symbolic links are not followed.
 import contextlib
 import json
 import os
+import re
 import stat
 import subprocess
 import sys
@@ -18,6 +20,8 @@ from collections.abc import Iterator
 
 #: ``copy_helper`` adds this file to a backup if the target of a link is not UTF-8. It maps paths to targets, in hex.
 _LINKS = ".quarterdeck-link-targets"
+#: Likewise for extended attributes whose names are not UTF-8. It maps paths to names and values.
+_XATTRS = ".quarterdeck-xattr-names"
 _DIG_BYTES = 1 << 30
 
 
@@ -75,6 +79,37 @@ def _repair_links(top: str) -> None:
             _say(ascii(os.path.relpath(path, top)))
 
 
+def _repair_xattrs(top: str) -> None:
+    """A pod could have written the list, so it only replaces attributes that have the damaged form of its names."""
+    listed = os.path.join(top, _XATTRS)
+    if os.path.islink(listed) or not os.path.isfile(listed):
+        return
+    damaged = {path: names for path, _ in _walk(top) if (names := _odd_xattr_names(path))}
+    if not damaged:
+        return
+    with open(listed, "rb") as file, _writable(top):
+        saved = json.load(file)
+        os.unlink(listed)
+    for path, names in damaged.items():
+        xattrs = saved.get(os.fsencode(os.path.relpath(path, top)).hex(), {})
+        values = {bytes.fromhex(name): bytes.fromhex(value) for name, value in xattrs.items()}
+        with contextlib.nullcontext() if os.path.islink(path) else _writable(path):
+            for name in names & set(map(_as_restic_stores, values)):
+                os.removexattr(path, name, follow_symlinks=False)
+            for name, value in values.items():
+                if _as_restic_stores(name) in names:
+                    os.setxattr(path, name, value, follow_symlinks=False)
+
+
+def _odd_xattr_names(path: str) -> set[bytes]:
+    return {os.fsencode(name) for name in os.listxattr(path, follow_symlinks=False) if _is_odd(name)}
+
+
+def _as_restic_stores(name: bytes) -> bytes:
+    """Replace each byte that is not UTF-8, as Go's JSON does."""
+    return re.sub("[\udc80-\udcff]", "\ufffd", name.decode(errors="surrogateescape")).encode()
+
+
 def _is_odd(target: str) -> bool:
     return "\ufffd" in os.fsencode(target).decode(errors="replace")
 
@@ -103,6 +138,8 @@ def main() -> None:
             _say(max(facts.st_mtime_ns for _, facts in _walk(directory)) // 1_000_000)
         elif verb == "links":
             _repair_links(directory)
+        elif verb == "xattrs":
+            _repair_xattrs(directory)
         elif verb == "dig":
             _dig(directory)
         else:

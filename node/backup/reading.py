@@ -48,7 +48,7 @@ async def restore(
             raise VolumeJobError(f"snapshot {source.snapshot[:8]} has no directory {source.handle}")
         if source.sparse and not keeps_holes:
             await files.dig_holes(restored, progress)
-        await files.repair_links(restored)
+        await files.repair_names(restored)
         await files.flush(staging)
         await files.move(restored, target)
     await files.flush(target.parent)

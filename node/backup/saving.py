@@ -126,7 +126,7 @@ class _Backup:
             survey = await self.copy.survey(await self._mapped())
             if not survey.has_changed:
                 _check_complete(draft)
-            if survey.has_changed or survey.unsaved_bytes or survey.has_odd_links or _have_hooks(self._pods()):
+            if survey.has_changed or survey.unsaved_bytes or survey.has_odd_names or _have_hooks(self._pods()):
                 self.result.draft = draft.id
                 await self._save_copy(survey)
         self.result.volumes.extend(await self.copy.describe(self.snapshot))
