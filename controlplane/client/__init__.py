@@ -8,7 +8,7 @@ Processes that run an API server import the in-process client (``controlplane.cl
 - Fail-over: ``endpoints``, ``replicas``, ``retry``, ``status``.
 - For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
 - ``encoded_objects`` saves the memory of large caches.
-- Particular objects: ``storage_objects``, ``backup_objects``. ``backup_upkeep`` tests and prunes volumes' backups.
+- Particular objects: ``storage_objects``, ``backup_objects``.
 - ``restic`` runs the program that stores the files of volumes.
 
 ``metrics`` has the clients' metrics.

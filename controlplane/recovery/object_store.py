@@ -70,6 +70,10 @@ class BackupStorage(Protocol):
         empty if the folder does not exist, but a missing bucket is an error."""
         ...
 
+    def listing_below(self, folder: str) -> list[StoredObject]:
+        """List the published objects in all subfolders of a folder, in any order. Their names lack the subfolder."""
+        ...
+
     def folders(self) -> list[str]:
         """List the names of the top-level folders."""
         ...
@@ -102,10 +106,12 @@ class BackupStorage(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """An object in a listing. ``name`` is relative to the listed folder. ``size`` is in bytes."""
+    """An object in a listing. ``name`` is relative to the listed folder. ``size`` is in bytes. ``modified_ns`` is by
+    the store's clock, and 0 if it is unknown."""
 
     name: str
     size: int
+    modified_ns: int = 0
 
 
 def is_url(location: str) -> bool:
@@ -156,10 +162,13 @@ class _Folder:
                         # Ignore a file that is removed meanwhile, as when segments are merged or old ones are deleted.
                         with contextlib.suppress(FileNotFoundError):
                             if entry.name > after and entry.is_file() and not entry.name.startswith("."):
-                                found.append(StoredObject(entry.name, entry.stat().st_size))
+                                found.append(StoredObject(entry.name, entry.stat().st_size, entry.stat().st_mtime_ns))
             except FileNotFoundError:
                 return []
         return sorted(found, key=lambda stored: stored.name)
+
+    def listing_below(self, folder: str) -> list[StoredObject]:
+        return [one for name in _Folder(self._root / folder).folders() for one in self.listing(f"{folder}/{name}")]
 
     def folders(self) -> list[str]:
         with _refusals("list", self.url):
@@ -253,9 +262,13 @@ class _Remote:
         return self._url
 
     def listing(self, folder: str, after: str = "") -> list[StoredObject]:
-        files = [entry for entry in self._entries(folder, after) if entry["type"] == "file"]
-        found = [StoredObject(str(entry["name"]).rsplit("/", 1)[-1], int(entry["size"] or 0)) for entry in files]
+        found = [_stored_object(entry) for entry in self._entries(folder, after) if entry["type"] == "file"]
         return sorted((stored for stored in found if stored.name > after), key=lambda stored: stored.name)
+
+    def listing_below(self, folder: str) -> list[StoredObject]:
+        with _remote_refusals("list", self.locate(folder)):
+            self._fs.invalidate_cache()
+            return list(map(_stored_object, self._fs.find(f"{self._root}/{folder}", detail=True).values()))
 
     def folders(self) -> list[str]:
         entries = self._entries("")
@@ -309,6 +322,12 @@ class _Remote:
 
     def locate(self, name: str) -> str:
         return f"{self._url.rstrip('/')}/{name}"
+
+
+def _stored_object(entry: Mapping[str, Any]) -> StoredObject:
+    modified = entry.get("LastModified")
+    modified_ns = round(modified.timestamp() * 1e9) if modified else 0
+    return StoredObject(str(entry["name"]).rsplit("/", 1)[-1], int(entry["size"] or 0), modified_ns)
 
 
 class _Bucket(_Remote):

@@ -100,6 +100,10 @@ class BackupPlace:
         self._check_mounted()
         return self._objects.listing(folder, after)
 
+    def listing_below(self, folder: str) -> list[StoredObject]:
+        self._check_mounted()
+        return self._objects.listing_below(folder)
+
     def writing(self, name: str) -> AbstractContextManager[BinaryIO]:
         self._check_mounted()
         return self._objects.writing(name)
@@ -140,6 +144,10 @@ class BackupPlace:
     def volume_snapshots(self) -> set[str]:
         """Return the first eight digits of the id of each snapshot in restic's repository."""
         return {one.name[:8] for one in self.listing("volumes/snapshots")}
+
+    def volume_packs(self) -> dict[str, StoredObject]:
+        """Return the data files of restic's repository by their id, without temporary files."""
+        return {one.name: one for one in self.listing_below("volumes/data") if len(one.name) == 64}
 
     def save_cluster_keys(self, data: bytes) -> None:
         """Save the keys of the cluster that the settings name."""

@@ -15,7 +15,6 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
 from controlplane.base.host import subordinate_ids
 from controlplane.base.rand import Rand
-from controlplane.client import backup_upkeep
 from controlplane.client.restic.command import Restic
 from controlplane.kube.backups import JOB_WAITS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -193,8 +192,6 @@ class VolumeJobs:
             case "restore":
                 async with self._restoring, self._restic(started, repository) as restic:
                     await reading.restore(restic, job.restore, self._volumes, self._clock, tell)
-            case "read" | "forget":
-                await backup_upkeep.run_job(_direct_restic(repository), job, status, self._rand)
             case _:
                 raise VolumeJobError("this agent does not know the kind of the job; upgrade it")
 

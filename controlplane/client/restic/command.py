@@ -286,28 +286,6 @@ class Restic:
         """Return the id of a snapshot that restic has reported, perhaps with only its first digits."""
         return next((real for real, alias in self.aliases.items() if alias.startswith(snapshot)), snapshot)
 
-    async def files(
-        self, snapshot: str, name: str, progress: Callable[[str], object]
-    ) -> AsyncIterator[tuple[str, int]]:
-        """Yield the path and the size of each regular file below the directory ``name`` of a snapshot."""
-        arguments = ("--no-lock", "--json", "--recursive", snapshot, f"/{name}")
-        async with self._watched("ls", *arguments, progress=progress) as (program, _):
-            async for node in _messages(program):
-                if node.get("type") == "file":
-                    yield node["path"], node.get("size", 0)
-            if await program.wait() != 0:
-                raise self._failure("ls", program)
-
-    async def read(self, snapshot: str, path: str, bytes_max: int, progress: Callable[[str], object]) -> int:
-        """Read a file or directory of a snapshot, which verifies its checksums. Return the number of bytes read."""
-        count = 0
-        async with self._watched("dump", "--no-lock", snapshot, path, progress=progress) as (program, _):
-            while count < bytes_max and (part := await program.output.read(MIB)):
-                count += len(part)
-            if count < bytes_max and await program.wait() != 0:
-                raise self._failure("dump", program)
-        return count
-
 
 def _is_about(snapshot: str, error: ResticError) -> bool:
     return bool(snapshot) and snapshot[:8] in str(error)

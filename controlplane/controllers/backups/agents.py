@@ -97,6 +97,7 @@ class AgentJobs:
         connected_since_s: since when each node that has answered has had sessions without an outage.
         paused: the volumes whose pods a node may have paused for a backup.
         abandoned: the snapshots of runs that were restarted. The caller takes and deletes them.
+        found_damage: set when the gateway has met damage that no trial has examined.
 
     Args:
         wake: is called with the name of a node whose jobs have changed.
@@ -121,6 +122,7 @@ class AgentJobs:
         self.connected_since_s: dict[str, float] = {}
         self.paused: dict[str, set[str]] = {}
         self.abandoned: set[str] = set()
+        self.found_damage = False
 
     def start(self, node: str, message: VolumeJob) -> AgentJob:
         """Return the job with this id. Start it if it is new."""
@@ -217,11 +219,13 @@ class AgentJobs:
 
     async def _gateway_statuses(self, node: Node, jobs: Collection[AgentJob]) -> dict[str, VolumeJobStatus]:
         try:
-            return {status.id: status for status in await self.gateway.ask(node, [job.request() for job in jobs])}
+            statuses = await self.gateway.ask(node, [job.request() for job in jobs])
         except ApiError as error:
             for job in jobs:
                 job.fail(str(error))
             return {}
+        self.found_damage |= any(status.found_damage for status in statuses)
+        return {status.id: status for status in statuses}
 
     def _store(self, job: AgentJob, status: VolumeJobStatus) -> None:
         if job.status.done:

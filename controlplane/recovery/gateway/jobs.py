@@ -13,14 +13,15 @@ from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
-from controlplane.client import backup_upkeep
 from controlplane.client.restic.command import Restic, repository_in
 from controlplane.kube.backups import JOB_WAITS, BackupSettings
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1.backup_gateway_pb2 import GatewayJobs, GatewayStatuses
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RepositoryGrant, VolumeJob, VolumeJobStatus
+from controlplane.recovery.gateway.access import RepositoryAccess
 from controlplane.recovery.gateway.repository import VolumeRepository
 from controlplane.recovery.gateway.transfer import VolumeTransfer
+from controlplane.recovery.gateway.upkeep import RepositoryUpkeep
 
 __all__ = ["BackupGateway"]
 
@@ -84,11 +85,16 @@ class BackupGateway:
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             self._jobs[key].listed_s = now_s
+            self._jobs[key].status.found_damage = bool(self._repository and self._repository.suspects)
         return GatewayStatuses(jobs=[self._jobs[key].status for key in listed])
 
     async def _run_job(self, node: Node, job: VolumeJob, status: VolumeJobStatus) -> None:
         try:
             await self._work(node, job, status)
+        except asyncio.CancelledError:
+            if status.progress not in ("", JOB_WAITS):  # its thread may hang while it holds the shared index
+                self._repository = None
+            raise
         except Exception as error:  # catches defects too: the controller must learn that the job has ended
             status.error = str(error).encode(errors="replace").decode() or type(error).__name__
             is_expected = isinstance(error, QuarterdeckError | OSError | MemoryError)
@@ -100,12 +106,27 @@ class BackupGateway:
         location, environment = repository_in(settings.place, settings.environment)
         restic = Restic(location, settings.node_password, environment, settings.node_key_id)
         if job.WhichOneof("kind") in ("read", "forget"):
-            await backup_upkeep.run_job(restic, job, status, self._rand)
+            await self._keep_up(job, status, restic)
             return
         status.progress = JOB_WAITS
         async with self._transferring:
             status.progress = "the backup gateway is opening the repository"
             await self._transfer(node, job, status, restic)
+
+    async def _keep_up(self, job: VolumeJob, status: VolumeJobStatus, restic: Restic) -> None:
+        def tell(text: str) -> None:
+            status.progress = text
+
+        repository = await self._open()
+        with closing(RepositoryAccess(repository, self._clock, tell)) as access:
+            upkeep = RepositoryUpkeep(repository, access, restic, self._rand, status)
+            if job.HasField("forget"):
+                await upkeep.prune()
+                return
+            try:
+                await upkeep.try_backups(job.read.volumes)
+            finally:
+                repository.suspects.clear()  # or they would cause one trial after the other
 
     async def _transfer(self, node: Node, job: VolumeJob, status: VolumeJobStatus, restic: Restic) -> None:
         loop = asyncio.get_running_loop()

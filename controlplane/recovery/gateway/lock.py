@@ -1,4 +1,4 @@
-"""A shared lock of restic's repository. While it exists, no prune deletes the blobs on which a backup relies."""
+"""The locks of restic's repository. While a shared lock exists, no prune deletes the blobs on which a backup relies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from controlplane.client.restic.command import ResticError
 from controlplane.kube.backups import moment_text
 from controlplane.recovery.gateway.repository import VolumeRepository
 
-__all__ = ["RENEWAL_S", "SharedLock"]
+__all__ = ["RENEWAL_S", "ExclusiveLock", "SharedLock"]
 
 #: restic renews its locks at this interval, and ``restic unlock`` removes those of six times this age.
 RENEWAL_S: Final = 300.0
@@ -23,6 +23,8 @@ RENEWAL_S: Final = 300.0
 
 class SharedLock:
     """The methods block, and raise StorageError or ResticError."""
+
+    _exclusive = False
 
     def __init__(self, repository: VolumeRepository, clock: Clock) -> None:
         self._repository = repository
@@ -37,10 +39,11 @@ class SharedLock:
             self._name = self._write()
 
     def finds_exclusive_lock(self) -> bool:
+        """Whether another lock excludes this one."""
         shared = {self._name}
         while unread := set(self._repository.names("locks")) - shared:  # the owner of a lock may replace it meanwhile
             for name in unread:
-                if self._is_exclusive(name):
+                if self._exclusive or self._is_exclusive(name):
                     return True
                 shared.add(name)
         return False
@@ -91,5 +94,11 @@ class SharedLock:
         if self._is_closed:
             raise ResticError("the backup was cancelled")
         time = moment_text(self._clock.wall_ms())
-        lock = {"time": time, "exclusive": False, "hostname": socket.gethostname(), "pid": os.getpid()}
+        lock = {"time": time, "exclusive": self._exclusive, "hostname": socket.gethostname(), "pid": os.getpid()}
         return self._repository.write_document("locks", lock)
+
+
+class ExclusiveLock(SharedLock):
+    """The lock of a prune, beside which no other lock may exist."""
+
+    _exclusive = True

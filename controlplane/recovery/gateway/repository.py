@@ -13,17 +13,20 @@ import struct
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from itertools import groupby
 from typing import Any, Final
 
 from controlplane.base.errors import StorageError
+from controlplane.base.formats.json_limits import parse_json
 from controlplane.base.rand import Rand
 from controlplane.client.restic.command import ResticError, check_space
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.gateway import restic_format
-from controlplane.recovery.gateway.restic_format import NONCE_BYTES, Blob, RepositoryKey, file_id, parsing
+from controlplane.recovery.gateway.restic_format import NONCE_BYTES, Blob, RepositoryKey, content_of, file_id, parsing
+from controlplane.recovery.object_store import StoredObject
 from controlplane.recovery.place import BackupPlace
 
 __all__ = ["BlobIndex", "VolumeRepository"]
@@ -34,6 +37,7 @@ log = logging.getLogger("quarterdeck.backup")
 _FOLDER: Final = "volumes"
 _VERSION_MAX: Final = 2
 _READS_AT_ONCE: Final = 8
+_PACK_BYTES_MAX: Final = 4 * restic_format.PACK_BYTES_MAX
 _POSITION: Final = struct.Struct("<32sIII")
 _RETRY_DELAYS_S: Final = (1, 2, 4, 8, 15, 30, 60)
 _LASTING_ERRORS: Final = (FileNotFoundError, NotADirectoryError, PermissionError)
@@ -46,20 +50,46 @@ class BlobIndex:
     def __init__(self) -> None:
         self._positions: dict[bytes, bytes] = {}
         self.files: set[str] = set()
+        #: The size that each pack must have.
+        self.sizes: dict[str, int] = {}
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._positions
 
-    def add(self, pack: str, blob: Blob) -> None:
-        position = _POSITION.pack(bytes.fromhex(pack), blob.offset, blob.length, blob.content_bytes)
-        self._positions[blob.name] = self._positions.get(blob.name, b"") + position
+    def add(self, pack: str, blobs: Sequence[Blob]) -> None:
+        for blob in blobs:
+            position = _POSITION.pack(bytes.fromhex(pack), blob.offset, blob.length, blob.content_bytes)
+            self._positions[blob.name] = self._positions.get(blob.name, b"") + position
+        self.sizes[pack] = restic_format.pack_size(blobs)
 
     def find(self, name: bytes) -> list[tuple[str, Blob]]:
         """Return each copy of a blob with the id of its pack. Raises ResticError if there is none."""
         if name not in self._positions:
             raise ResticError(f"the repository is damaged: its index lacks the blob {name[1:5].hex()}")
-        positions = sorted(_POSITION.iter_unpack(self._positions[name]))
+        positions = sorted(set(_POSITION.iter_unpack(self._positions[name])))
         return [(pack.hex(), Blob(name, *position)) for pack, *position in positions]
+
+    def by_pack(self, names: Iterable[bytes]) -> dict[str, list[Blob]]:
+        """Return the first copy of each blob, by its pack."""
+        packs = defaultdict(list)
+        for name in sorted(names):
+            pack, blob = self.find(name)[0]
+            packs[pack].append(blob)
+        return packs
+
+    def blobs_of(self, packs: Collection[str]) -> dict[str, list[Blob]]:
+        """Return the blobs of those packs that the index lists. This searches the whole index."""
+        found: dict[str, list[Blob]] = {pack: [] for pack in packs if pack in self.sizes}
+        if found:
+            for name in list(self._positions):  # another thread may add blobs
+                for pack, blob in self.find(name):
+                    if pack in found:
+                        found[pack].append(blob)
+        return found
+
+    def packs_with_duplicates(self) -> set[str]:
+        names = [name for name, positions in list(self._positions.items()) if len(positions) > _POSITION.size]
+        return {pack for name in names for pack, _ in self.find(name)}
 
 
 class VolumeRepository:
@@ -67,6 +97,8 @@ class VolumeRepository:
 
     Attributes:
         reads: the number of successful reads, which serves as a sign of progress.
+        suspects: the packs that could not be read since the last trial.
+        repairing: is held by the job that withdraws packs.
     """
 
     def __init__(self, settings: BackupSettings, rand: Rand) -> None:
@@ -76,6 +108,8 @@ class VolumeRepository:
         self._index = BlobIndex()
         self._index_lock = threading.Lock()
         self.reads = 0
+        self.suspects: set[str] = set()
+        self.repairing = threading.Lock()
         self._key = self._find_key()
         self.config = self._key.read_document(self._read("config"), self._locate("config"))
         if self.config["version"] > _VERSION_MAX:
@@ -98,8 +132,16 @@ class VolumeRepository:
 
     def names(self, folder: str) -> list[str]:
         """List the files of a folder, without the temporary files of restic."""
-        files = _retrying(lambda: self._place.listing(f"{_FOLDER}/{folder}"))
-        return [one.name for one in files if len(one.name) == 64]
+        return [one.name for one in self._listing(folder) if len(one.name) == 64]
+
+    def _listing(self, folder: str) -> list[StoredObject]:
+        return _retrying(lambda: self._place.listing(f"{_FOLDER}/{folder}"))
+
+    def last_change_ns(self, *folders: str) -> int:
+        return max((one.modified_ns for folder in folders for one in self._listing(folder)), default=0)
+
+    def packs(self) -> dict[str, StoredObject]:
+        return _retrying(self._place.volume_packs)
 
     def read_document(self, folder: str, name: str) -> Any:
         return self._key.read_document(self._read(f"{folder}/{name}"), self._locate(f"{folder}/{name}"))
@@ -112,37 +154,85 @@ class VolumeRepository:
             self._index = BlobIndex()  # an error must not leave a part of a file, whose deletion would go unnoticed
             new = sorted(names - index.files)
             for name, data in zip(new, threads.map(self._read, (f"index/{name}" for name in new)), strict=True):
-                for pack, blob in restic_format.blobs_in(self._key.read_document(data, self._locate(f"index/{name}"))):
-                    index.add(pack, blob)
+                listed = restic_format.blobs_in(self._key.read_document(data, self._locate(f"index/{name}")))
+                for pack, entries in groupby(listed, key=lambda entry: entry[0]):
+                    index.add(pack, [blob for _, blob in entries])
                 index.files.add(name)
             self._index = index
             return index
 
-    def root_of(self, snapshot: str) -> bytes:
-        """Return the name of a snapshot's top directory. ``snapshot`` may be the start of an id."""
+    def drop_from_index(self, packs: Collection[str], locked: Callable[[], AbstractContextManager[None]]) -> None:
+        """Replace each index file that lists one of these packs. The other packs stay listed at every moment."""
+        for name in self.names("index"):
+            listed = self.read_document("index", name)["packs"] or []
+            kept = [entry for entry in listed if entry["id"] not in packs]
+            if len(kept) < len(listed):
+                with locked(), self._index_lock:
+                    if kept:
+                        self.write_document("index", {"packs": kept})
+                    self.remove_document("index", name)
+
+    def read_root(self, snapshot: str) -> bytes:
+        """Return the name of a snapshot's top directory."""
+        with parsing(f"the snapshot {snapshot[:8]}"):
+            return restic_format.tree_name(self.read_document("snapshots", snapshot)["tree"])
+
+    def read_directories(self, index: BlobIndex, snapshot: str, handles: Collection[str]) -> list[Any]:
+        """Return some entries of a snapshot's top directory. ``snapshot`` may be the start of an id."""
         names = [name for name in self.names("snapshots") if name.startswith(snapshot)]
         if len(names) != 1:
             raise ResticError(f"{self._locate('snapshots')} has {len(names)} snapshots with the id {snapshot[:8]}")
+        _, blob, plain = self.read_first_intact(index.find(self.read_root(names[0])))
         with parsing(f"the snapshot {snapshot[:8]}"):
-            return restic_format.tree_name(self.read_document("snapshots", names[0])["tree"])
+            return [node for node in parse_json(content_of(blob, plain))["nodes"] if node["name"] in handles]
+
+    def _read_pack(self, pack: str, start: int, length: int) -> bytes:
+        data = _retrying(lambda: self._place.read_part(f"{_FOLDER}/{_pack_file(pack)}", start, length))
+        self.reads += 1
+        return data
 
     def read_blobs(self, pack: str, blobs: Sequence[Blob]) -> list[tuple[Blob, bytes]]:
         """Read blobs of one pack in one request, and decrypt them."""
-        name = _pack_file(pack)
         start = min(blob.offset for blob in blobs)
-        length = max(blob.end for blob in blobs) - start
-        data = _retrying(lambda: self._place.read_part(f"{_FOLDER}/{name}", start, length))
-        self.reads += 1
-        with parsing(self._locate(name)):
-            return [(blob, self._key.decrypt(data[blob.offset - start : blob.end - start])) for blob in blobs]
+        try:
+            data = self._read_pack(pack, start, max(blob.end for blob in blobs) - start)
+            with parsing(self._locate(_pack_file(pack))):
+                return [(blob, self._key.decrypt(data[blob.offset - start : blob.end - start])) for blob in blobs]
+        except ResticError, StorageError:
+            self.suspects.add(pack)
+            raise
+
+    def read_header(self, pack: str, size: int) -> list[Blob]:
+        def read_end(length: int) -> bytes:
+            return self._read_remains(pack, max(0, size - length), length)
+
+        with parsing(self._locate(_pack_file(pack))):
+            return list(restic_format.read_header(read_end, self._key))
+
+    def examine_pack(self, pack: str, blobs: Sequence[Blob]) -> tuple[bool, list[tuple[Blob, bytes]]]:
+        """Return whether a pack is intact, and its readable blobs."""
+        data = self._read_remains(pack, 0, _PACK_BYTES_MAX)
+        readable = []
+        for blob in blobs:
+            with suppress(ValueError, ResticError):  # the blob is damaged
+                plain = self._key.decrypt(data[blob.offset : blob.end])
+                with restic_format.memory_for(blob, plain):
+                    content_of(blob, plain)
+                readable.append((blob, plain))
+        return file_id(data) == pack and len(readable) == len(blobs), readable
+
+    def _read_remains(self, pack: str, start: int, length: int) -> bytes:
+        """Read a part of a pack. The result is empty if the pack is missing, or if the disk cannot read it."""
+        try:
+            return self._read_pack(pack, start, length)
+        except StorageError as error:
+            if isinstance(error.__cause__, FileNotFoundError) or error.errno == errno.EIO:
+                return b""
+            raise
 
     def read_trees(self, index: BlobIndex, names: Collection[bytes]) -> Iterator[list[tuple[Blob, bytes]]]:
         """Yield decrypted trees, pack by pack, in an order that depends only on the arguments."""
-        packs = defaultdict(list)
-        for name in sorted(names):
-            pack, blob = index.find(name)[0]
-            packs[pack].append(blob)
-        batches = list(packs.items())
+        batches = list(index.by_pack(names).items())
         with ThreadPoolExecutor(_READS_AT_ONCE) as threads:
             for start in range(0, len(batches), _READS_AT_ONCE):
                 yield from threads.map(
@@ -153,14 +243,23 @@ class VolumeRepository:
         try:
             return self.read_blobs(pack, blobs)
         except ResticError, StorageError:
-            return [self._read_first_intact(index.find(blob.name)) for blob in blobs]
+            return [self.read_first_intact(index.find(blob.name))[1:] for blob in blobs]
 
-    def _read_first_intact(self, copies: Sequence[tuple[str, Blob]]) -> tuple[Blob, bytes]:
+    def read_first_intact(self, copies: Sequence[tuple[str, Blob]]) -> tuple[str, Blob, bytes]:
+        """Return the pack, the position and the decrypted bytes of the first copy of a blob that can be read."""
         for pack, blob in copies[:-1]:
             with suppress(ResticError, StorageError):  # the last copy raises its error
-                return self.read_blobs(pack, [blob])[0]
+                return pack, *self.read_blobs(pack, [blob])[0]
         pack, blob = copies[-1]
-        return self.read_blobs(pack, [blob])[0]
+        return pack, *self.read_blobs(pack, [blob])[0]
+
+    def readable_among(self, index: BlobIndex, names: Collection[bytes]) -> set[bytes]:
+        """Return those of the blobs that the repository is proved to have."""
+        found: set[bytes] = set()
+        for pack, blobs in index.by_pack(name for name in names if name in index).items():
+            with suppress(ResticError, StorageError):  # the pack is now a suspect
+                found.update(blob.name for blob, _ in self.read_blobs(pack, blobs))
+        return found
 
     def check_space(self) -> None:
         check_space(self._locate(""))
@@ -181,7 +280,13 @@ class VolumeRepository:
         return file_id(data)
 
     def remove_lock(self, name: str) -> None:
-        _retrying(lambda: self._place.remove(f"{_FOLDER}/locks/{name}"))
+        self.remove_document("locks", name)
+
+    def remove_pack(self, pack: str) -> None:
+        _retrying(lambda: self._place.remove(f"{_FOLDER}/{_pack_file(pack)}"))
+
+    def remove_document(self, folder: str, name: str) -> None:
+        _retrying(lambda: self._place.remove(f"{_FOLDER}/{folder}/{name}"))
 
     def _encrypt(self, plain: bytes) -> bytes:
         return self._key.encrypt(plain, self._rand.token(NONCE_BYTES))

@@ -11,7 +11,7 @@ import hashlib
 import json
 import struct
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self
@@ -189,6 +189,12 @@ def references_of(tree: bytes) -> set[bytes]:
     return names
 
 
+def references_in(blob: Blob, plain: bytes) -> set[bytes]:
+    """Return the names of the blobs to which a decrypted tree refers."""
+    with memory_for(blob, plain):
+        return references_of(content_of(blob, plain))
+
+
 def _references_only(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Drop the other values of a JSON object, which would take most of the memory. Raises ValueError for a key that
     restic would read differently: Go ignores the case of keys, and merges the values of a repeated key."""
@@ -204,19 +210,31 @@ def _references_only(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def unpack(pack: bytes | bytearray, key: RepositoryKey) -> Iterator[tuple[Blob, bytes]]:
     """Yield each blob of a pack with its decrypted bytes, which :func:`content_of` has yet to verify."""
     with parsing("an uploaded pack"):
-        (header_bytes,) = _HEADER_LENGTH.unpack(pack[-_HEADER_LENGTH.size :])
-        if header_bytes > _HEADER_BYTES_MAX:
-            raise ValueError("its header is too long")
-        header = key.decrypt(pack[-_HEADER_LENGTH.size - header_bytes : -_HEADER_LENGTH.size])
-        position = 0
-        offset = 0
-        while position < len(header):
-            entry = _COMPRESSED_ENTRY if header[position] & _COMPRESSED else _PLAIN_ENTRY
-            kind, length, *content_bytes, digest = entry.unpack_from(header, position)
-            blob = Blob(bytes([kind & ~_COMPRESSED]) + digest, offset, length, sum(content_bytes))
+        for blob in read_header(lambda length: pack[-length:], key):
             yield blob, key.decrypt(pack[blob.offset : blob.end])
-            position += entry.size
-            offset = blob.end
+
+
+def read_header(read_end: Callable[[int], bytes | bytearray], key: RepositoryKey) -> Iterator[Blob]:
+    """Yield the blobs of a pack. ``read_end`` returns that many bytes from its end. Use it within :func:`parsing`."""
+    (header_bytes,) = _HEADER_LENGTH.unpack(read_end(_HEADER_LENGTH.size))
+    if header_bytes > _HEADER_BYTES_MAX:
+        raise ValueError("its header is too long")
+    header = key.decrypt(read_end(_HEADER_LENGTH.size + header_bytes)[: -_HEADER_LENGTH.size])
+    position = 0
+    offset = 0
+    while position < len(header):
+        entry = _COMPRESSED_ENTRY if header[position] & _COMPRESSED else _PLAIN_ENTRY
+        kind, length, *content_bytes, digest = entry.unpack_from(header, position)
+        blob = Blob(bytes([kind & ~_COMPRESSED]) + digest, offset, length, sum(content_bytes))
+        yield blob
+        position += entry.size
+        offset = blob.end
+
+
+def pack_size(blobs: Iterable[Blob]) -> int:
+    """Return the size of the pack that has exactly these blobs."""
+    size = sum(blob.length + (_COMPRESSED_ENTRY if blob.content_bytes else _PLAIN_ENTRY).size for blob in blobs)
+    return size + NONCE_BYTES + _MAC_BYTES + _HEADER_LENGTH.size
 
 
 def lay_out(encrypted: Iterable[tuple[Blob, bytes]]) -> tuple[list[Blob], bytearray]:

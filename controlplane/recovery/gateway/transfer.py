@@ -8,18 +8,17 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, closing, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StorageError
-from controlplane.base.event_loop.cancellation import keep_cancellation, shielded
+from controlplane.base.event_loop.cancellation import shielded
 from controlplane.base.limits import MIB
 from controlplane.client.restic.command import Restic, ResticError
 from controlplane.kube.errors import ApiError
@@ -31,7 +30,9 @@ from controlplane.pb.quarterdeck.v1.backup_pb2 import (
     SavedVolume,
     SaveVolumes,
 )
+from controlplane.recovery.gateway.access import RepositoryAccess
 from controlplane.recovery.gateway.lock import RENEWAL_S, SharedLock
+from controlplane.recovery.gateway.repair import RepositoryRepair
 from controlplane.recovery.gateway.repository import BlobIndex, VolumeRepository
 from controlplane.recovery.gateway.restic_format import PACK_BYTES_MAX
 from controlplane.recovery.gateway.uploads import BackupUploads
@@ -41,15 +42,11 @@ __all__ = ["VolumeTransfer", "answer_request"]
 
 log = logging.getLogger("quarterdeck.backup")
 
-T = TypeVar("T")
-
 _CALLS_AT_ONCE: Final = 3
 _PART_BYTES: Final = MIB
 _AGAIN_S: Final = 0.5
 _FAILURES_MAX: Final = 60
-_REPORT_S: Final = 1.0
-#: restic waits this long between storing its lock and looking for others, because listings may lag.
-_LOCK_SETTLES_S: Final = 0.2
+_PREPARING: Final = "the backup gateway is preparing"
 
 
 def answer_request(
@@ -89,76 +86,42 @@ class VolumeTransfer:
     agents: Agents
     clock: Clock
     tell: Callable[[str], None]
-    #: Each job has its own threads, so that it cannot delay the others.
-    _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_CALLS_AT_ONCE + 1))
+    _access: RepositoryAccess = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._access = RepositoryAccess(self.repository, self.clock, self.tell)
 
     def close(self) -> None:
-        self._threads.shutdown(wait=False)
-
-    async def _in_thread(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
-
-    @contextmanager
-    def _reporting_reads(self) -> Iterator[None]:
-        """The reads of other jobs count too, because this job may wait for their loading of the index."""
-        before = self.repository.reads
-
-        async def report() -> None:
-            while True:
-                self.tell(f"the backup gateway is preparing: read {self.repository.reads - before} files")
-                await self.clock.sleep(_REPORT_S)
-
-        reporting = asyncio.create_task(report())
-        try:
-            yield
-        finally:
-            reporting.cancel()
-            self.tell("")
+        self._access.close()
 
     async def restore(self, source: SavedVolume) -> None:
         with closing(RepositoryView(self.repository, self.grant.password)) as view:
-            with self._reporting_reads():
-                index = await self._in_thread(self.repository.load_index)
+            with self._access.reporting_reads(_PREPARING):
+                index = await self._access.in_thread(self.repository.load_index)
                 show = partial(view.show_snapshot, index, source.snapshot, [source.handle], with_data=True)
-                self.grant.snapshots[source.snapshot] = await self._in_thread(show)
+                self.grant.snapshots[source.snapshot] = await self._access.in_thread(show)
             await self._serve(view, None)
 
     async def save(self, job: SaveVolumes, restic: Restic, on_snapshot: Callable[[str], object]) -> None:
-        lock = SharedLock(self.repository, self.clock)
-        try:
-            await self._in_thread(self.repository.check_space)  # so that the job fails before it pauses a pod
-            await self._acquire(lock, restic)
-            with self._reporting_reads():
-                index = await self._in_thread(self.repository.load_index)
-                view = await self._in_thread(partial(self._view_of_parent, job, index))
+        await self._access.in_thread(self.repository.check_space)  # so that the job fails before it pauses a pod
+        async with self._access.locked(restic) as lock:
+            with self._access.reporting_reads(_PREPARING):
+                index = await self._access.in_thread(self._repaired_index, lock)
+                view = await self._access.in_thread(self._view_of_parent, job, index)
             with closing(view):
                 name = self.node.metadata.name
                 uploads = BackupUploads(job, name, self.repository, index, view, lock, self.clock, on_snapshot)
                 await run_until_first(self._serve(view, uploads), self._keep_locked(uploads))
-        finally:
-            with keep_cancellation():
-                await self._release(lock)
 
-    async def _release(self, lock: SharedLock) -> None:
-        try:
-            await self._in_thread(lock.close)
-        except StorageError as error:  # this must not change the job's result; the next prune removes a stale lock
-            log.warning("event=backup_lock_stays reason=%r", str(error))
-
-    async def _acquire(self, lock: SharedLock, restic: Restic) -> None:
-        for _ in range(2):
-            await self._in_thread(lock.create)
-            await self.clock.sleep(_LOCK_SETTLES_S)
-            if not await self._in_thread(lock.finds_exclusive_lock):
-                return
-            await self._in_thread(lock.remove)
-            await restic.run("cat", "config")  # removes an abandoned lock, or raises an error that names its owner
-        raise ResticError(f"{restic.location} is already locked by restic; repeat the backup when that has ended")
+    def _repaired_index(self, lock: SharedLock) -> BlobIndex:
+        repair = RepositoryRepair(self.repository)
+        repair.withdraw(repair.find_bad_packs(), lock)
+        return self.repository.load_index()
 
     async def _keep_locked(self, uploads: BackupUploads) -> None:
         while True:
             await self.clock.sleep(RENEWAL_S)
-            await self._in_thread(uploads.write_index)
+            await self._access.in_thread(uploads.write_index)
 
     def _view_of_parent(self, job: SaveVolumes, index: BlobIndex) -> RepositoryView:
         """Return a view with the job's parent. If that is damaged, the view is empty, and restic reads all files."""
@@ -174,6 +137,7 @@ class VolumeTransfer:
         return view
 
     async def _serve(self, view: RepositoryView, uploads: BackupUploads | None) -> None:
+        self.tell("")
         await run_until_first(*(self._keep_calling(view, uploads) for _ in range(_CALLS_AT_ONCE)))
 
     async def _keep_calling(self, view: RepositoryView, uploads: BackupUploads | None) -> None:
@@ -197,7 +161,7 @@ class VolumeTransfer:
                 if len(body) > PACK_BYTES_MAX:
                     raise ResticError(f"the node has sent a file of more than {PACK_BYTES_MAX // MIB} MiB")
                 if part.method and not answer.done():
-                    answer.set_result(await self._in_thread(partial(answer_request, part, body, view, uploads)))
+                    answer.set_result(await self._access.in_thread(answer_request, part, body, view, uploads))
 
     async def _parts_of(self, answer: asyncio.Future[RepositoryAnswer]) -> AsyncIterator[RepositoryAnswer]:
         yield RepositoryAnswer(grant=self.grant)

@@ -71,7 +71,8 @@ class BackupUploads:
         data.clear()
         # A tree is always stored, so that a backup succeeds after the repository's copy was damaged.
         trees = [(blob, plain) for blob, plain in blobs if blob.kind == TREE]
-        parts = [(blob, plain) for blob, plain in blobs if blob.kind == DATA and blob.name not in self.index]
+        present = self.repository.readable_among(self.index, [blob.name for blob, _ in blobs if blob.kind == DATA])
+        parts = [(blob, plain) for blob, plain in blobs if blob.kind == DATA and blob.name not in present]
         packs = dict(self.repository.write_pack(one) for one in (trees, parts) if one)
         with self._mutex:
             self._unindexed |= packs

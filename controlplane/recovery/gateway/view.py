@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.formats.json_limits import parse_json
+from controlplane.base.errors import StorageError
 from controlplane.base.limits import MIB
 from controlplane.client.restic.command import ResticError
 from controlplane.recovery.gateway import restic_format
@@ -30,9 +30,7 @@ from controlplane.recovery.gateway.restic_format import (
     TREE,
     Blob,
     RepositoryKey,
-    content_of,
     file_id,
-    parsing,
 )
 from controlplane.recovery.object_store import check_reserve
 
@@ -61,6 +59,8 @@ class RepositoryView:
         self._files: dict[str, tuple[int, int]] = {}
         #: The blobs that the node may read, by their real pack.
         self._readable: dict[str, list[Blob]] = defaultdict(list)
+        #: All positions of those readable blobs that are in several packs.
+        self._copies: dict[bytes, list[tuple[str, Blob]]] = {}
         #: The blobs that no index file of the view lists yet, each with its pack.
         self._unindexed: list[tuple[str, Blob]] = []
         self._keep("config", self._encrypt(restic_format.document(repository.config, compress=False)))
@@ -74,23 +74,29 @@ class RepositoryView:
 
     def show_snapshot(self, index: BlobIndex, snapshot: str, handles: Collection[str], *, with_data: bool) -> str:
         """Add the directories ``handles`` of a real snapshot. Return the id of the snapshot in this view."""
-        root = self._repository.root_of(snapshot)
-        ((blob, plain),) = next(self._repository.read_trees(index, [root]))
-        with parsing(f"the snapshot {snapshot[:8]}"):
-            nodes = [node for node in parse_json(content_of(blob, plain))["nodes"] if node["name"] in handles]
+        nodes = self._repository.read_directories(index, snapshot, handles)
         # restic writes JSON without spaces. So it never takes this tree, which is not stored, for one of its own.
         top = json.dumps({"nodes": nodes}).encode()
         names = self._show_trees(index, restic_format.references_of(top))
         for name in sorted(name for name in names if name[:1] == DATA):
-            pack, blob = index.find(name)[0]
+            copies = index.find(name)
             if with_data:
-                self._readable[pack].append(blob)
-                self._unindexed.append((pack, blob))
+                self._show_data(copies)
             else:
                 self._list_hash(name)
         self.known |= names
         self._add_trees([(Blob(TREE + hashlib.sha256(top).digest(), 0, 0, 0), top)])
         return self._add_document("snapshots", {"tree": file_id(top), "paths": [f"/{one}" for one in handles]})
+
+    def _show_data(self, copies: list[tuple[str, Blob]]) -> None:
+        """Add one copy of a blob. Another copy can later stand in for it only if that has the same length."""
+        pack, blob = copies[0]
+        if any((one.length, one.content_bytes) != (blob.length, blob.content_bytes) for _, one in copies):
+            pack, blob, _ = self._repository.read_first_intact(copies)
+        elif len(copies) > 1:
+            self._copies[blob.name] = copies
+        self._readable[pack].append(blob)
+        self._unindexed.append((pack, blob))
 
     def _show_trees(self, index: BlobIndex, names: set[bytes]) -> set[bytes]:
         """Add the trees among ``names``, and all below them. Return the names of all their blobs."""
@@ -100,8 +106,7 @@ class RepositoryView:
             for batch in self._repository.read_trees(index, trees):
                 self._add_trees(batch)
                 for blob, plain in batch:
-                    with restic_format.memory_for(blob, plain):
-                        names |= restic_format.references_of(content_of(blob, plain))
+                    names |= restic_format.references_in(blob, plain)
             names -= found
             found |= names
         return found
@@ -178,6 +183,13 @@ class RepositoryView:
         if not blobs or offset + length > max(one.end for one in self._readable[pack]):
             return None
         part = bytearray(length)  # the gaps, where the real pack has the data of other volumes, stay empty
-        for blob, plain in self._repository.read_blobs(pack, blobs):
+        for blob, plain in self._read_any_copy(pack, blobs):
             part[blob.offset - offset : blob.end - offset] = self.key.encrypt(plain, blob.name[-NONCE_BYTES:])
         return bytes(part)
+
+    def _read_any_copy(self, pack: str, blobs: Sequence[Blob]) -> list[tuple[Blob, bytes]]:
+        try:
+            return self._repository.read_blobs(pack, blobs)
+        except ResticError, StorageError:
+            read = self._repository.read_first_intact
+            return [(blob, read(self._copies.get(blob.name, [(pack, blob)]))[2]) for blob in blobs]

@@ -575,6 +575,8 @@ class VolumeJobStatus(_message.Message):
     UNREADABLE_FIELD_NUMBER: _builtins.int
     MODIFIED_MS_FIELD_NUMBER: _builtins.int
     RELAY_ID_FIELD_NUMBER: _builtins.int
+    DAMAGED_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    FOUND_DAMAGE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     done: _builtins.bool
     error: _builtins.str
@@ -589,6 +591,8 @@ class VolumeJobStatus(_message.Message):
     """The result of RetireVolume: the time of the last change in the directory, by the node's clock."""
     relay_id: _builtins.str
     """A random id, once the job waits for the backup gateway. It changes if the agent restarts."""
+    found_damage: _builtins.bool
+    """The backup gateway has met a pack that it cannot read, so ReadBackups is due."""
     @_builtins.property
     def saved(self) -> Global___SaveResult:
         """The result of SaveVolumes."""
@@ -596,6 +600,10 @@ class VolumeJobStatus(_message.Message):
     @_builtins.property
     def unreadable(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Why ReadBackups cannot read a volume, by handle."""
+
+    @_builtins.property
+    def damaged_snapshots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The result of ReadBackups: all snapshots of the repository that lack data."""
 
     def __init__(
         self,
@@ -610,10 +618,12 @@ class VolumeJobStatus(_message.Message):
         unreadable: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         modified_ms: _builtins.int = ...,
         relay_id: _builtins.str = ...,
+        damaged_snapshots: _abc.Iterable[_builtins.str] | None = ...,
+        found_damage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["saved", b"saved"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "relay_id", b"relay_id", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damaged_snapshots", b"damaged_snapshots", "done", b"done", "error", b"error", "found_damage", b"found_damage", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "relay_id", b"relay_id", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,12 +10,10 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.rand import SystemRand
-from controlplane.client import backup_upkeep
 from controlplane.client.restic.command import Restic, ResticError, repository_in
 from controlplane.kube.backups import FENCE_S
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.quarterdeck.v1.backup_pb2 import ReadBackups, RestoreVolume, VolumeJob, VolumeJobStatus
+from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume
 from node.backup import hooks, pause, reading
 from node.backup.fence import VolumeFence
 from node.runtime.base import ContainerInfo
@@ -59,10 +57,6 @@ async def test_a_volume_in_use_comes_back_as_it_was_at_one_moment_and_damage_is_
     for pack in (tmp_path / "repository").glob("data/*/*"):
         pack.chmod(0o600)
         pack.write_bytes(bytes(pack.stat().st_size))
-    status = VolumeJobStatus()
-    with pytest.raises(ResticError, match="restic check failed"):
-        await backup_upkeep.run_job(restic, VolumeJob(read=ReadBackups(volumes=saved.volumes)), status, SystemRand())
-    assert "cannot be read" in status.unreadable["v"]
     with pytest.raises(ResticError):
         await reading.restore(restic, RestoreVolume(source=saved.volumes[0], handle="x"), pod.volumes, clock, print)
     assert pod.volumes.handles() == ["v", "w"]
