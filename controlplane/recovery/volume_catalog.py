@@ -16,6 +16,7 @@ from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.kube.backups import BackupSettings, VolumeBackup
 from controlplane.kube.volume_history import VolumeCatalog, VolumeHistory
 from controlplane.recovery import encryption
+from controlplane.recovery.object_store import StoredObject
 from controlplane.recovery.place import BackupPlace, keys_of
 from controlplane.recovery.saver import Worker
 
@@ -37,6 +38,8 @@ class CatalogFiles:
     def __init__(self, settings: BackupSettings) -> None:
         self._settings = settings
         self._worker = Worker("catalog")
+        #: A slow listing of the packs must not make the catalog fail.
+        self._packs_worker = Worker("packs")
 
     @cached_property
     def _place(self) -> BackupPlace:
@@ -47,10 +50,15 @@ class CatalogFiles:
 
     def close(self) -> None:
         self._worker.close()
+        self._packs_worker.close()
 
     async def snapshots(self) -> list[str]:
         """Return the ids of restic's snapshots."""
         return [one.name for one in await self._run(lambda: self._place.listing(_SNAPSHOTS))]
+
+    async def packs(self) -> set[StoredObject]:
+        """Return the data files of restic."""
+        return await self._packs_worker.run(lambda: set(self._place.volume_packs().values()), patience_s=_PATIENCE_S)
 
     async def remove_snapshots(self, ids: Collection[str]) -> None:
         """Delete snapshots, as ``restic forget`` does. That command needs an exclusive lock, so one slow backup would

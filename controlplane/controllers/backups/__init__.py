@@ -9,6 +9,7 @@ docs/operating/backup.md its invariants. ``tests/sim/volumes`` checks them under
 ``failover``         decides when the volumes of a failed node move by themselves
 ``replaced``         keeps the directories that orders have replaced, and removes them in the end
 ``upkeep``           runs the trials, and frees the space of deleted backups
+``pack_watch``       notices lost data files, so that a trial starts at once
 ``catalog``          keeps the list of backups equal to the place, and deletes expired backups
 ``agents``           sends jobs to agents, and collects their results
 ``gateway``          starts the process through which agents reach the backups
