@@ -294,7 +294,12 @@ class _Remote:
 
     def read_part(self, name: str, offset: int, length: int) -> bytes:
         with _remote_refusals("read", self.locate(name)):
-            data: bytes = self._fs.cat_file(f"{self._root}/{name}", start=offset, end=offset + length)
+            try:
+                data: bytes = self._fs.cat_file(f"{self._root}/{name}", start=offset, end=offset + length)
+            except OSError as error:
+                if "InvalidRange" not in str(error.__cause__):
+                    raise
+                return b""  # the object ends before the offset
         return data
 
     def fetch(self, name: str, target: Path) -> None:

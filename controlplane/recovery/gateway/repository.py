@@ -37,7 +37,6 @@ log = logging.getLogger("quarterdeck.backup")
 _FOLDER: Final = "volumes"
 _VERSION_MAX: Final = 2
 _READS_AT_ONCE: Final = 8
-_PACK_BYTES_MAX: Final = 4 * restic_format.PACK_BYTES_MAX
 _POSITION: Final = struct.Struct("<32sIII")
 _RETRY_DELAYS_S: Final = (1, 2, 4, 8, 15, 30, 60)
 _LASTING_ERRORS: Final = (FileNotFoundError, NotADirectoryError, PermissionError)
@@ -211,7 +210,7 @@ class VolumeRepository:
 
     def examine_pack(self, pack: str, blobs: Sequence[Blob]) -> tuple[bool, list[tuple[Blob, bytes]]]:
         """Return whether a pack is intact, and its readable blobs."""
-        data = self._read_remains(pack, 0, _PACK_BYTES_MAX)
+        data = self._read_remains(pack, 0, restic_format.pack_size(blobs) + 1)  # one more shows that it has grown
         readable = []
         for blob in blobs:
             with suppress(ValueError, ResticError):  # the blob is damaged
