@@ -34,7 +34,7 @@ _SPARED: Final = "spared"
 
 @dataclass(slots=True)
 class RepositorySurvey:
-    """What the snapshots need.
+    """The blobs that the snapshots need, and the state of these blobs.
 
     Attributes:
         used: the blobs to which the snapshots refer. The blobs below a lost tree are unknown.

@@ -139,6 +139,7 @@ class BackupUploads:
             raise ResticError("an uploaded snapshot refers to data that the node has not sent")
         self.view.show_uploaded_snapshot(data)
         self.write_index()
+        self._check_nothing_was_withdrawn()
         snapshot = {
             "time": moment_text(self.clock.wall_ms()),
             "tree": root[1:].hex(),
@@ -151,6 +152,12 @@ class BackupUploads:
         self.on_snapshot(snapshot_id)  # first, so that the controller deletes the snapshot if the job fails now
         self.lock.renew()  # the write may have stalled until the lock was removed as stale
         return snapshot_id
+
+    def _check_nothing_was_withdrawn(self) -> None:
+        """Another job may have found a bad pack since this one began. Only then is the index a new object."""
+        index = self.repository.load_index()
+        if index is not self.index and not all(name in index for name in self.view.known):
+            raise ResticError("the backup location has lost data during this backup; the next backup sends it again")
 
 
 def _check_sizes(blob: Blob, size: int, trees_bytes: int) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.clock import SystemClock
+from controlplane.client.restic.command import ResticError
 from controlplane.recovery.gateway import restic_format
 from controlplane.recovery.gateway.lock import ExclusiveLock, SharedLock
 from controlplane.recovery.gateway.repair import RepositoryRepair
@@ -93,6 +94,16 @@ def test_one_flipped_bit_costs_only_its_blob(site: Site) -> None:
     survey = repair.survey()
     assert (survey.lost, survey.damaged) == ({blob.name}, [site.snapshot])
     assert OWN * 2 in site.restore("own", other).contents()
+
+
+def test_a_running_backup_fails_if_another_job_finds_its_parent_damaged(site: Site) -> None:
+    job = site.backup(site.snapshot)
+    pack_with(site, OWN)[0].unlink()
+    repair = RepositoryRepair(site.repository)
+    repair.withdraw(repair.find_bad_packs(), locked(site))
+    job.upload(root := tree_of(own=blob_of(DATA, OWN)))
+    with pytest.raises(ResticError, match="lost data during this backup"):
+        job.commit(root)
 
 
 def test_an_upload_is_stored_if_the_repository_s_copy_is_damaged_unnoticed(site: Site) -> None:

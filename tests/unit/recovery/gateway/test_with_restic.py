@@ -60,15 +60,15 @@ async def test_backups_come_back_on_a_node_and_with_restic_alone(kind: str, tmp_
         agent.write("log", {"wal": b"one"})
         first = await agent.save("data", "log")
         assert not first.error
-        agent.write("log", {"wal": b"two"})
-        second = await agent.save("data", "log", parent=first.saved.volumes[0].snapshot)
-        assert not second.error
-        assert second.saved.added_bytes < 10_000
         place = BackupPlace(settings)
         emptied = max(place.volume_packs().values(), key=lambda pack: pack.size).name
         with place.writing(f"volumes/data/{emptied[:2]}/{emptied}"):
             pass
-        assert not (await agent.save("data", "log", parent=second.saved.volumes[0].snapshot)).error
+        first = await agent.save("data", "log", parent=first.saved.volumes[0].snapshot)
+        agent.write("log", {"wal": b"two"})
+        second = await agent.save("data", "log", parent=first.saved.volumes[0].snapshot)
+        assert not second.error
+        assert second.saved.added_bytes < 10_000
         assert not (await agent.restore(second.saved.volumes[0], "copy")).error
         assert files_in(agent.volumes.path("copy")) == FILES
     await restic_alone(settings, "check", "--read-data")
