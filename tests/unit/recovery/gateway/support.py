@@ -137,3 +137,13 @@ async def running_agent(folder: Path) -> AsyncIterator[AgentRig]:
         await asyncio.wait({running})
         await calls.close()
         await server.stop()
+
+
+@asynccontextmanager
+async def agent_of(settings: BackupSettings, folder: Path) -> AsyncIterator[AgentRig]:
+    async with running_agent(folder / "node") as agent:
+        agent.jobs.gateway = InProcessGateway(settings)
+        try:
+            yield agent
+        finally:
+            await agent.jobs.gateway.stop()

@@ -14,8 +14,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ForgetBackups, ReadBackups, SavedVolume, VolumeJob
 from controlplane.recovery.gateway.repair import RepositoryRepair
 from controlplane.recovery.gateway.repository import VolumeRepository
-from tests.unit.recovery.gateway.support import AgentRig, files_in, new_place, restic_alone
-from tests.unit.recovery.gateway.test_with_restic import agent_of
+from tests.unit.recovery.gateway.support import AgentRig, agent_of, files_in, new_place, restic_alone
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("restic", "restic")]
 

@@ -6,8 +6,7 @@ import asyncio
 import json
 import random
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,8 +23,8 @@ from controlplane.recovery.gateway.repository import VolumeRepository
 from controlplane.recovery.gateway.view import RepositoryView
 from controlplane.recovery.place import BackupPlace
 from tests.unit.recovery.gateway.support import (
-    AgentRig,
     InProcessGateway,
+    agent_of,
     files_in,
     new_place,
     restic_alone,
@@ -36,16 +35,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("restic", "restic")]
 
 GOLDEN = Path(__file__).parents[3] / "golden"
 FILES = {"a/b/random": random.Random(1).randbytes(3 * MIB), "a/text": b"monday\n" * 1_000, "empty": b""}
-
-
-@asynccontextmanager
-async def agent_of(settings: BackupSettings, folder: Path) -> AsyncIterator[AgentRig]:
-    async with running_agent(folder / "node") as agent:
-        agent.jobs.gateway = InProcessGateway(settings)
-        try:
-            yield agent
-        finally:
-            await agent.jobs.gateway.stop()
 
 
 @pytest.mark.parametrize("kind", ["directory", "bucket"])
