@@ -31,7 +31,8 @@ def expired(
     new, empty volume do not displace those of the old one.
 
     Whatever the plan says, a volume keeps its newest backup, the newest one that a trial has read, and the files that
-    restores have replaced in the last seven days. The volumes of a snapshot expire together.
+    restores have replaced in the last seven days. The volumes of a snapshot expire together. A damaged backup expires
+    as usual, because most of its files may be intact, but it displaces no other backup.
 
     Args:
         existing: the names of the volumes that exist.
@@ -43,10 +44,11 @@ def expired(
     for backup in sorted(backups, key=lambda one: one.rank, reverse=True):
         by_volume[backup.volume].append(backup)
     kept = set(needed)
-    for volume, newest_first in by_volume.items():
+    intact = {volume: [one for one in own if not one.damaged] for volume, own in by_volume.items()}
+    for volume, newest_first in (*by_volume.items(), *(pair for pair in intact.items() if pair[1])):
         kept |= {one.name for one in newest_first if one.time_ms < plan.spared_ms}
         kept |= {one.name for one in newest_first if one.replaced_ms and time.age_ms(one.replaced_ms) < UNDO_MS}
-        deleted_ms = max(newest_first[0].time_ms, newest_first[0].orphaned_ms)
+        deleted_ms = max(by_volume[volume][0].time_ms, by_volume[volume][0].orphaned_ms)
         if volume in existing or time.age_ms(deleted_ms) < _DELETED_KEPT_MS:
             regular = [one for one in newest_first if not one.replaced_ms]
             tried = [one for one in newest_first if one.tried_ms]

@@ -22,6 +22,7 @@ from controlplane.client.backup_objects import VOLUME_BACKUPS, backup_object, li
 from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError, NotFoundError
 from controlplane.controllers.backups.backups_decide import expired
 from controlplane.controllers.backups.inventory import VolumeInventory
+from controlplane.controllers.backups.pack_watch import PackWatch
 from controlplane.controllers.base import Environment
 from controlplane.kube.backups import (
     NEXT_RESTORE,
@@ -76,6 +77,7 @@ class BackupCatalog:
         others: the other clusters that have a catalog in the place.
         abandoned: the snapshots that failed backups have left.
         watch: gives the ages by which backups and replaced files expire.
+        packs: notices the loss of data files.
 
     Args:
         wake: asks for a call of :meth:`sync`.
@@ -109,6 +111,7 @@ class BackupCatalog:
         self.others: list[str] = []
         self.abandoned: set[str] = set()
         self.watch = ClockWatch(env.clock)
+        self.packs = PackWatch(files, env.clock)
 
     def close(self) -> None:
         self._files.close()
@@ -193,6 +196,13 @@ class BackupCatalog:
     async def mark_tried(self, names: Iterable[str]) -> None:
         now_ms = self._env.clock.wall_ms()
         await self._store([replace(self.backups[name], tried_ms=now_ms) for name in names if name in self.backups])
+        self.changed()
+
+    async def mark_damaged(self, snapshots: Collection[str]) -> None:
+        """Record that exactly these snapshots lack data. The others may have healed."""
+        damaged = {snapshot[:_DIGITS] for snapshot in snapshots}
+        wrong = [one for one in self._records.values() if one.damaged != (one.snapshot[:_DIGITS] in damaged)]
+        await self._store([replace(one, damaged=not one.damaged) for one in wrong])
         self.changed()
 
     async def mark_misdated(self, volumes: Iterable[PersistentVolume]) -> None:

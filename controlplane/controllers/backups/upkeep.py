@@ -11,12 +11,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from controlplane.base.formats.wording import counted
 from controlplane.client.backup_objects import write_status
 from controlplane.controllers.backups.agents import GATEWAY, AgentJob
 from controlplane.controllers.backups.inventory import saved_volume
 from controlplane.controllers.backups.saves import VolumeSaves
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
 from controlplane.kube.backups import BackupRequests, RestoreTrial, VolumeBackup, claim_of, is_trial_due, span_text
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ForgetBackups, ReadBackups, VolumeJob
 
 __all__ = ["PlaceUpkeep"]
@@ -44,6 +46,8 @@ class PlaceUpkeep:
         self._trial_request = 0
         self._trial_due_s: float | None = None
         self._tried: list[VolumeBackup] = []
+        #: The volumes whose backups the last trial has found damaged. It is repeated when they have newer ones.
+        self._damaged: list[str] = []
         self._without_backup: list[str] = []
         self._job: AgentJob | None = None
         self._is_cleaning_up = False
@@ -66,6 +70,8 @@ class PlaceUpkeep:
         finally:
             self._cleaned_s = now_s if self._is_cleaning_up else self._cleaned_s
             self._is_cleaning_up = False
+        if term.settings.enabled and term.catalog.is_own and not term.agents.of_kind("forget"):
+            await term.catalog.packs.look()
 
     async def advance(self, requests: BackupRequests, groups: Sequence[VolumeGroup]) -> bool:
         """Start and end jobs. Return whether scheduled backups may start. Raises ApiError."""
@@ -82,7 +88,7 @@ class PlaceUpkeep:
             return self._job.kind == "read"
         if self._is_cleaning_up:
             return True
-        if is_trial_due(term.settings, self._trial, requests, clock.wall_ms()):
+        if is_trial_due(term.settings, self._trial, requests, clock.wall_ms()) or self._is_trial_outdated():
             self._start_trial(requests.trial, groups)
             return True
         return not self._start_prune()
@@ -93,9 +99,25 @@ class PlaceUpkeep:
 
     # -- trials ------------------------------------------------------------------------------------------------------
 
+    def _is_trial_outdated(self) -> bool:
+        """Whether data may have been lost or healed since the last trial."""
+        term = self._term
+        if term.agents.found_damage or term.catalog.packs.has_noticed:
+            return True
+        if not self._damaged:
+            return False
+        volumes = term.inventory.volumes()
+        newest = [term.catalog.last(volumes[name]) for name in self._damaged if name in volumes]
+        return any(newest) and not any(one.damaged for one in newest if one)
+
+    def _backup_to_try(self, volume: PersistentVolume) -> VolumeBackup | None:
+        """An older backup must not pass the trial while the newest one is damaged."""
+        last = self._term.catalog.last(volume)
+        return last if last is not None and last.damaged else self._term.catalog.current(volume)
+
     def _start_trial(self, request: int, groups: Sequence[VolumeGroup]) -> None:
         term, now_s = self._term, self._term.env.clock.monotonic()
-        current = {claim_of(volume): term.catalog.current(volume) for group in groups for volume in group}
+        current = {claim_of(volume): self._backup_to_try(volume) for group in groups for volume in group}
         self._without_backup = [claim for claim, backup in current.items() if backup is None]
         is_new, self._trial_due_s = self._trial_due_s is None, self._trial_due_s or now_s
         is_saving = is_new or self._saves.is_active
@@ -104,6 +126,7 @@ class PlaceUpkeep:
         self._tried, self._trial_request, self._trial_due_s = list(filter(None, current.values())), request, None
         message = VolumeJob(id=term.env.rand.token(8).hex(), read=ReadBackups(volumes=map(saved_volume, self._tried)))
         self._job = job = term.agents.start(GATEWAY, message)
+        term.catalog.packs.has_noticed = False
         if not term.catalog.backups:
             job.status.done = True
 
@@ -117,16 +140,21 @@ class PlaceUpkeep:
             faults.append(status.error)
         else:
             await term.catalog.mark_tried(one.name for one in self._tried if one not in bad)
+            await term.catalog.mark_damaged(status.damaged_snapshots)
         intact = not status.error and len(bad) <= _UNREADABLE_MAX
         unreadable = {one.volume: status.unreadable[one.handle][:200] for one in bad[:_UNREADABLE_MAX]}
         if job.is_given_up:  # the job says nothing about the repository
             intact, unreadable = not self._trial.found_damage, self._trial.unreadable
         result = "; ".join(faults) or (status.progress if self._tried else "there is no volume to restore")
+        if damaged := sum(one.damaged for one in term.catalog.backups.values()):
+            result += f"; `qd backup list` shows {counted(damaged, 'damaged backup')}"
         self._trial = RestoreTrial(
             clock.wall_ms(), round(1000 * (clock.monotonic() - job.began_s)), not faults, result, self._trial_request,
             skipped=not (faults or self._tried), intact=intact, unreadable=unreadable,
         )  # fmt: skip
         await write_status(term.env.client, "volumes-trial", self._trial)
+        self._damaged = [one.volume for one in bad if term.catalog.backups.get(one.name, one).damaged]
+        term.agents.found_damage = False
         self._end(job)
 
     # -- prunes ------------------------------------------------------------------------------------------------------
@@ -158,4 +186,5 @@ class PlaceUpkeep:
                 max(_PRUNE_AGAIN_S, self._prune_limit_s) if job.status.error else _PRUNE_EVERY_S
             )
         if job.status.done or user_waits or len(term.agents.jobs) > 1:
+            term.catalog.packs.forget()
             self._end(job)

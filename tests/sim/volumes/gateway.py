@@ -41,6 +41,7 @@ class Gateway:
             status.error = str(error)
         else:
             status.progress = "read"
+            status.damaged_snapshots.extend(sorted(self._place.damaged))
             for volume in job.read.volumes:
                 if volume.snapshot not in self._place.saved or volume.snapshot in self._place.damaged:
                     status.unreadable[volume.handle] = "the snapshot cannot be read"

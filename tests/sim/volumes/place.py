@@ -36,6 +36,10 @@ class Place:
         await self.use()
         return listed
 
+    async def packs(self):
+        """Each snapshot that was ever stored has one pack, unless that is lost."""
+        return {snapshot for made in self.made.values() for snapshot in made} - self.damaged
+
     async def remove_snapshots(self, ids):
         await self.use()
         for snapshot in ids:
