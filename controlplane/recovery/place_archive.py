@@ -64,6 +64,8 @@ _SILENT_S: Final = LEASE_RENEWAL_S + 1
 #: A trial waits this long for the archive to reach the present, and may take this long in all.
 _CATCH_UP_S: Final = 10.0
 _TRIAL_S: Final = 3_600.0
+#: The process of a trial hangs if it exceeds its own limit by a minute.
+_HUNG_S: Final = _TRIAL_S + 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,11 +285,14 @@ class PlaceArchive:
         try:
             if authorities:
                 await asyncio.to_thread(write_private, Path(variables["AWS_CA_BUNDLE"]), authorities.encode())
-            async with tethered(argv, env={**os.environ, TRIAL_VARIABLE: json.dumps(task)}) as program:
+            env = {**os.environ, TRIAL_VARIABLE: json.dumps(task)}
+            async with asyncio.timeout(_HUNG_S), tethered(argv, env=env) as program:
                 output = await program.output.read()
                 if code := await program.wait():
                     why = program.errors[-1] if program.errors else f"its process exited with code {code}"
                     return False, why[:1_000]
+        except TimeoutError:
+            return False, f"its process has not ended within {_HUNG_S:g} s, and was stopped"
         except OSError as error:
             return False, f"cannot start its process: {error}"
         finally:

@@ -13,6 +13,7 @@ import asyncio
 import errno
 import logging
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.host import kernel, subordinate_ids, user_namespaces
+from controlplane.base.host.trials import despite_timeouts
 from node.runtime import procs
 from node.runtime.base import Mount
 from node.runtime.helper.spec import RECURSIVE, TERMINAL
@@ -316,7 +318,13 @@ class MountNamespaces:
     def check_pids(self) -> str:
         """Return the reason why containers cannot have their own PID namespaces on this machine. Empty if they can."""
         argv = helper_command("--try-pids", self.kind)
-        done = subprocess.run(argv, env=python_environment(), capture_output=True, check=False)
+        env = python_environment()
+        try:
+            done = despite_timeouts(
+                lambda: subprocess.run(argv, env=env, capture_output=True, timeout=_CHECK_S, check=False)
+            )
+        except subprocess.TimeoutExpired as error:
+            raise TimeoutError(str(error)) from error
         if done.stdout:  # the helper has forked a child of this process
             os.waitpid(int(done.stdout), 0)
         return done.stderr.decode(errors="replace").strip()
@@ -324,6 +332,12 @@ class MountNamespaces:
     def check(self) -> str:
         """Return the reason why mount namespaces do not work on this machine. Empty if they do. The test takes some
         tens of milliseconds."""
+        try:
+            return despite_timeouts(self._check_once)
+        except subprocess.TimeoutExpired as error:
+            return str(error)
+
+    def _check_once(self) -> str:
         with tempfile.TemporaryDirectory() as folder:
             root, volume = Path(folder, "root"), Path(folder, "volume")
             for directory in (root, volume, volume / "inside"):
@@ -337,13 +351,17 @@ class MountNamespaces:
                 )
                 pid, status = self.spawn(start, marks={}, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
                 with open(status, "rb") as said:
+                    answers = select.poll()
+                    answers.register(said, select.POLLIN)
+                    if not answers.poll(1000 * _CHECK_S):
+                        raise subprocess.TimeoutExpired("the mount helper", _CHECK_S)
                     if why := said.read().decode():
                         return why
                 done = subprocess.run(
                     [*enter(pid, self.kind, _MISSING), "true"], capture_output=True, timeout=_CHECK_S, check=False
                 )
                 return "" if done.returncode == 0 else f"nsenter: {done.stderr.decode(errors='replace').strip()}"
-            except (OSError, subprocess.TimeoutExpired) as error:
+            except OSError as error:
                 return str(error)
             finally:
                 if pid:

@@ -37,6 +37,7 @@ DEVICE_FILE: Final = "device"
 _FORMATS: Final = ("ext2", "ext3", "ext4", "xfs", "btrfs")
 #: The exit code of blkid if it finds neither a signature nor a partition table, and also after some read errors.
 _NOTHING_FOUND: Final = 2
+_TOOL_S: Final = 120.0
 _BLANK_BYTES: Final = 1 << 20
 #: A lock for each device number. Pods that start at the same time must not both format a device.
 _locks: weakref.WeakValueDictionary[int, asyncio.Lock] = weakref.WeakValueDictionary()
@@ -68,14 +69,24 @@ async def mount_device(
         target = DISKS.make(layout, uid, name)
         if is_mounted(target):
             return target
-        if await run_tool("blkid", "-p", str(device)) == (_NOTHING_FOUND, ""):
+        if await _run_in_time("blkid", "-p", str(device)) == (_NOTHING_FOUND, ""):
             # Half a file system would be neither blank nor usable.
             await despite_cancellation(_format(layout, device, wanted.type or "ext4", is_allowed=may_format))
         options = ",".join((*INERT, *wanted.options))
-        _, errors = await run_tool("mount", "-t", wanted.type or "auto", "-o", options, "--", str(device), str(target))
+        _, errors = await _run_in_time(
+            "mount", "-t", wanted.type or "auto", "-o", options, "--", str(device), str(target)
+        )
         if not is_mounted(target):
             raise ContainerConfigError(f"cannot mount {device}: {errors or 'nothing was mounted'}")
     return target
+
+
+async def _run_in_time(*argv: str) -> tuple[int, str]:
+    """Run a tool that needs only a moment. If it hangs, the next attempt gets the device's lock."""
+    try:
+        return await asyncio.wait_for(run_tool(*argv), _TOOL_S)
+    except TimeoutError:
+        raise ContainerConfigError(f"`{shlex.join(argv)}` has not ended within {_TOOL_S:g} s") from None
 
 
 async def _format(layout: Layout, device: Path, fs_type: str, *, is_allowed: bool) -> None:
