@@ -38,8 +38,8 @@ _SEE_STATUS: Final = "See `qd backup status`"
 #: The clock of a user's machine may be this much further behind than the clocks of the cluster may be.
 _USER_SKEW_MS: Final = 55_000
 _STORAGE_NOTES: Final = {
-    PlaceStorage.OWN: " (on the own disk of a machine with a replica)",
-    PlaceStorage.ATTACHED: " (not known to outlive the machines)",
+    PlaceStorage.OWN: "the own disk of a machine with a replica, which is lost with that machine",
+    PlaceStorage.ATTACHED: "not known to outlive the machines",
 }
 
 
@@ -167,8 +167,10 @@ def _enable(status: BackupStatus) -> str:
 def summary_of(status: BackupStatus, now_ms: int) -> dict[str, str]:
     """Return the facts to show, by heading."""
     plan, objects, volumes = status.plan, status.objects, status.volumes
-    note = _STORAGE_NOTES.get(status.place_storage, "") if plan.enabled else " (disabled)"
-    shown = {"place": plan.place + note, "objects": "no backup yet"}
+    shown = {"place": plan.place if plan.enabled else f"{plan.place} (disabled)"}
+    if status.place_storage in _STORAGE_NOTES:
+        shown["storage"] = _STORAGE_NOTES[status.place_storage]
+    shown["objects"] = "no backup yet"
     if objects.point_ms:
         shown["objects"] = (
             f"revision {objects.revision}, recovery point {moment_text(objects.point_ms)} or later; "

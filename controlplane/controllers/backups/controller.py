@@ -159,8 +159,6 @@ class BackupController(Controller):
             return _IDLE_S
         term, is_active = parts.term, parts.term.settings.is_active_in(self._cluster_id())
         term.report = BackupReport()
-        if term.catalog.watch.is_outdated(time):
-            await write_status(self.env.client, _TIME, term.catalog.watch.read())
         term.agents.enforce_deadlines()
         await parts.saves.collect()
         parts.saves.forget_deleted_volumes()
@@ -179,6 +177,8 @@ class BackupController(Controller):
             parts.saves.start(protected, scheduled=await parts.upkeep.advance(status.requests, protected))
         if (report := self._report(parts, protected)).encode() != stored.data.get("volumes"):
             await write_status(self.env.client, "volumes", report)
+        if term.catalog.watch.is_outdated(time):
+            await write_status(self.env.client, _TIME, term.catalog.watch.read())
         return _BUSY_S if term.agents.jobs or parts.restores.is_active else _IDLE_S
 
     async def _load(self, status: BackupStatus, time: WitnessedTime | None) -> _Parts:

@@ -15,9 +15,9 @@ from tests.sim.volumes.world import World
 _BACKUPS = "controlplane.controllers.backups"
 
 
-@pytest.mark.parametrize("seed", [1, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
+@pytest.mark.parametrize("seed", [1, 3, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
 def test_the_invariants_hold(seed):
-    """All seeds but the first have found a fault."""
+    """Each seed has found a fault. In the first two, a clock is ahead for a while."""
     world = World(seed)
     world.run()
     assert world.writes > 50
@@ -95,16 +95,16 @@ async def _returns_at_once(*_arguments):
 @pytest.mark.parametrize(
     ("invariant", "first", "target", "bug"),
     [
-        (1, 60, f"{_BACKUPS}.failover._is_in_maintenance", lambda _: False),
+        (1, 64, f"{_BACKUPS}.failover._is_in_maintenance", lambda _: False),
         (1, 26, f"{_BACKUPS}.restores.VolumeRestores._why_cancelled", lambda *_: ""),
-        (2, 8, "node.backup.fence.FENCE_S", 1_000),
-        (3, 5, "controlplane.kube.volume_history.ReplacedFiles.losses", lambda _: iter(())),
-        (4, 35, f"{_BACKUPS}.saves.VolumeSaves.is_slow", lambda *_: False),
-        (5, 5, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
-        (6, 19, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
-        (6, 1, "controlplane.qd.procedures.volumes.orders.follow_orders", _returns_at_once),
-        (6, 7, "controlplane.qd.procedures.volumes.choice.earlier_volumes", lambda *_: []),
-        (6, 7, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
+        (2, 55, "node.backup.fence.FENCE_S", 1_000),
+        (3, 37, "controlplane.kube.volume_history.ReplacedFiles.losses", lambda _: iter(())),
+        (4, 47, f"{_BACKUPS}.saves.VolumeSaves.is_slow", lambda *_: False),
+        (5, 6, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
+        (6, 50, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
+        (6, 9, "controlplane.qd.procedures.volumes.orders.follow_orders", _returns_at_once),
+        (6, 9, "controlplane.qd.procedures.volumes.choice.earlier_volumes", lambda *_: []),
+        (6, 9, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
         ("pauses", 3, f"{_BACKUPS}.saves.workloads_of", lambda _: set()),
     ],
 )

@@ -11,6 +11,7 @@ import click
 
 from controlplane.api.columns import age
 from controlplane.base.errors import CorruptStateError
+from controlplane.base.timing.witnessed_time import is_future
 from controlplane.qd.cli.recovery_options import CLUSTER_OPTION
 from controlplane.qd.cli_common.common import coroutine, fail, settings_of
 from controlplane.qd.cli_common.options import output_option
@@ -58,7 +59,7 @@ def _print(
         [
             str(m.revision),
             format_time(m.created_at_ms),
-            age(now_s - m.created_at_ms / 1000),
+            "unknown" if is_future(m.created_at_ms, round(1000 * now_s)) else age(now_s - m.created_at_ms / 1000),
             str(m.file_bytes),
             "yes" if m.encrypted else "no",
             m.saved_by,

@@ -81,7 +81,7 @@ async def _choose(
     records = [] if claim else records
     if not restore_id:
         replaced = [files for _, files in await list_replaced(client, namespace, claim)]
-        times = [(one.time_ms, one.id) for one in records] + [(one.time_ms, one.id) for one in replaced]
+        times = [(one.time_ms, one.id) for one in records] + [(one.time_ms, one.id) for one in replaced[-1:]]
         restore_id = max(times, default=(0, ""))[1]
     runs = [one for one in records if one.id == restore_id]
     for volume in await list_local_volumes(client) if any(one.has_volumes for one in runs) else ():

@@ -38,7 +38,14 @@ async def list_replaced(
     found = [(one, files) for one in volumes if one.status.phase == "Bound" for files in history_of(one).replaced]
     meant = {(files.id, files.group) for volume, files in found if claim in ("", volume.spec.claimRef.name)}
     chosen = ((volume, files) for volume, files in found if (files.id, files.group) in meant)
-    return sorted(chosen, key=lambda pair: (pair[1].time_ms, claim_of(pair[0])))
+    return sorted(chosen, key=lambda pair: _rank(*pair))
+
+
+def _rank(volume: PersistentVolume, files: ReplacedFiles) -> tuple[int, int, str]:
+    """Sort by time, but keep the order of a volume's history, because the clock may have gone back."""
+    replaced = history_of(volume).replaced
+    position = replaced.index(files)
+    return max(one.time_ms for one in replaced[: position + 1]), position, claim_of(volume)
 
 
 async def plan_volume_undo(client: Client, namespace: str, claim: str = "", restore_id: str = "") -> VolumeUndo | None:
