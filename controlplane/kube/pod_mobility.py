@@ -25,8 +25,8 @@ __all__ = [
 
 #: The type of the condition that only a lost pod has.
 LOST: Final = "quarterdeck.dev/Lost"
-#: The annotation of a pod whose successor must wait for its end. The value names the setting that asks for this, such
-#: as ``Recreate``. ``controllers.nodes.one_copy`` maintains it.
+#: The annotation of a pod whose successor must wait for its end. ``controllers.nodes.one_copy`` maintains it.
+#: Its value names the setting that asks for one copy, such as ``Recreate``.
 ONE_COPY: Final = "quarterdeck.dev/one-copy"
 #: The controllers that create another pod as soon as one is deleted, as (API group, kind). A Job is none of them: it
 #: counts the pod as failed, waits for its back-off, and loses the work that the pod has done.
