@@ -32,6 +32,7 @@ _WORKLOADS_MAX: Final = 1_000
 _STATUS_BYTES_MAX: Final = 10_000
 _COUNTED: Final[tuple[type[Any], ...]] = (Node, Pod, ReplicaSet, Deployment, Service, EndpointSlice)
 _STATUSES: Final = ("true", "false", "unknown")
+_POD: Final = ("namespace", "pod", "uid")
 _PHASES: Final = ("Pending", "Running", "Succeeded", "Failed", "Unknown")
 _AUTOSCALER: Final = ("namespace", "horizontalpodautoscaler")
 #: Users can write other conditions, which must not become labels.
@@ -149,9 +150,13 @@ def _node_conditions(series: str, nodes: Sequence[Node]) -> Iterator[Sample]:
 
 
 def _of_pods(pods: Sequence[Pod]) -> Iterator[Metric]:
-    phases = GaugeMetricFamily("kube_pod_status_phase", "1 for the current phase of a pod, and 0 for the others.")
+    phases = GaugeMetricFamily(
+        "kube_pod_status_phase", "1 for the current phase of a pod, and 0 for the others.", labels=[*_POD, "phase"]
+    )
     readiness = GaugeMetricFamily(
-        "kube_pod_status_ready", "1 for the current status of a pod's Ready condition, and 0 for the others."
+        "kube_pod_status_ready",
+        "1 for the current status of a pod's Ready condition, and 0 for the others.",
+        labels=[*_POD, "condition"],
     )
     shown = pods[:PODS_MAX]
     phases.samples = _pod_states(phases.name, shown, "phase", _PHASES, _phase_of)  # type: ignore[assignment]
