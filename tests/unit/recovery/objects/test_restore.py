@@ -248,17 +248,18 @@ def test_a_copy_starts_no_job_by_itself(app):
         return sorted(which.name for which in plan.suspended)
 
     original = app.namespace
-    template = f"template: {{spec: {{restartPolicy: Never, {CONTAINERS}}}}}"
+    unfinished = f"spec: {{restartPolicy: Never, nodeSelector: {{fits: nowhere}}, {CONTAINERS}}}"
+    template = f"template: {{{unfinished}}}"
     app.add("CronJob", "nightly", f"spec: {{schedule: '0 0 30 2 *', jobTemplate: {{spec: {{{template}}}}}}}")
     app.add("Job", "running", f"spec: {{{template}}}")
     app.add("Job", "paused", f"spec: {{suspend: true, {template}}}")
-    app.add("Pod", "once", f"spec: {{restartPolicy: Never, {CONTAINERS}}}")
+    app.add("Pod", "once", unfinished)
     app.wait(lambda: app.status("Job", "running").get("active"))
     app.save()
     app.namespace += "-copy"
     assert app.call(copy) == ["nightly", "running"]
-    app.wait(lambda: app.status("Job", "running").get("conditions"))
     assert [one["spec"]["suspend"] for one in (*app.all("CronJob"), *app.all("Job"))] == [True] * 3
+    app.wait(lambda: app.status("Job", "running").get("conditions"))
     assert app.all("Pod") == []
 
 
