@@ -8,6 +8,7 @@ reduced to a *state*, which has no random names and no times.
 ``states``      reduces objects to a state
 ``kubernetes``  kube-apiserver, kube-controller-manager and kube-scheduler, in real time
 ``simulated``   our API, controllers and scheduler, in virtual time; ``faults`` interrupts them
+``limits``      runs time limits under clock jumps and changes of leader: ``python -m tests.controller_diff.limits``
 ``rules``       what must hold after every write
 ``comparison``  finds, explains and shrinks differences; ``recorded`` keeps them with Kubernetes' answers
 """

@@ -53,7 +53,7 @@ class _Loop(SimLoop):
         return task
 
 
-class _WatchedKinds:
+class WatchedKinds:
     def all(self):
         return [KINDS[kind] for kind in WATCHED]
 
@@ -81,14 +81,14 @@ class ControlPlane:
         obj = decode(manifest, self.api.served_kinds.of_manifest).message
         await self.api.create(api_pb2.CreateRequest(object=wrap(obj)))
 
-    async def _write_leader(self):
+    async def write_leader(self):
         put = etcd.RequestOp(request_put=etcd.PutRequest(key=LEADER_KEY, value=b"r1"))
         written = await self.kv.txn(etcd.TxnRequest(success=[put]))
         return api_pb2.Fence(key=LEADER_KEY, mod_revision=written.header.revision)
 
     async def depose(self):
         """The manager learns of it at once, or else from its next write or a second later."""
-        await self._write_leader()
+        await self.write_leader()
         asyncio.get_running_loop().call_later(self.chance.choice([0, 0, 1]), self._is_deposed.set)
         await asyncio.sleep(0.001)
 
@@ -96,7 +96,7 @@ class ControlPlane:
         client = TypedClient(self.calls, rand=self._rand)
         caches = SharedInformers(client, clock=self.clock, rand=self._rand)
         workers = Workers(
-            client, caches, _WatchedKinds(), events=self, usage=None, read_extension=None, agents=None, cluster_id=str,
+            client, caches, WatchedKinds(), events=self, usage=None, read_extension=None, agents=None, cluster_id=str,
             authorities=bytes, leading=bool, name="r1", clock=self.clock, rand=self._rand,
         )  # fmt: skip
         return workers, caches
@@ -109,7 +109,7 @@ class ControlPlane:
         self.workers, self.caches = self._new_manager()
         while True:
             self._is_deposed, tasks = asyncio.Event(), set()
-            term = asyncio.create_task(self._run_term(await self._write_leader(), tasks))
+            term = asyncio.create_task(self._run_term(await self.write_leader(), tasks))
             await run_until_first(asyncio.wait([term]), self._is_deposed.wait())
             term.cancel()
             await asyncio.sleep(0.5)
@@ -194,7 +194,7 @@ class SimulatedPlayer(Player):
         return api.patch(api_pb2.PatchRequest(**where, patch=json.dumps(body).encode()))
 
 
-def in_virtual_time(main, seed=0):
+def in_virtual_time(main, seed=0, renews_rarely=True):
     """Return the result of the coroutine function ``main``, which gets a control plane without a manager."""
 
     async def start():
@@ -208,7 +208,7 @@ def in_virtual_time(main, seed=0):
     loop = _Loop(scheduler, NodeClock(scheduler, 1000.0, 1.0), "r1")
     task = loop.create_task(start())
     try:
-        with no_logged_traceback(), patch.dict(leases._TIMES_S, _RARE_RENEWALS):
+        with no_logged_traceback(), patch.dict(leases._TIMES_S, _RARE_RENEWALS if renews_rarely else {}):
             while not task.done():
                 scheduler.run_until(scheduler.now + 1)
         return task.result()
