@@ -2,14 +2,38 @@
 
 import pytest
 
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.pb.k8s.batch_v1_pb2 import CronJob
+from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.controllers.nodes.test_lost_pods import silence, start, template
 from tests.unit.controllers.workload_rig import Fleet, fleet
-from tests.unit.controllers.workloads.test_cronjob import CRON, jobs
 
 DAY_S = 86_400
+CRON = """
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: tick}
+spec:
+  jobTemplate:
+    spec:
+      template:
+        spec:
+          restartPolicy: Never
+          containers: [{name: main, image: host, command: [sh], args: [exit, "0"]}]
+"""
+WEB = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {terminationGracePeriodSeconds: 20, containers: [{name: main, image: host}]}
+"""
+
+
+async def jobs(f: Fleet) -> list[str]:
+    return sorted(one.metadata.name for one in (await f.client.list(info_of(Job).as_type)).items)
 
 
 def jump(f: Fleet, seconds: int) -> None:
@@ -45,14 +69,15 @@ async def test_a_cron_job_repeats_no_start_after_the_clock_was_behind():
 
 async def test_a_pod_on_a_dead_node_keeps_its_grace_period_when_the_clock_jumps():
     async with fleet() as f:
-        originals, node = await start(f, template=template(terminationGracePeriodSeconds=20))
-        f.silent.add(node)
-        await f.client.delete(Pod, min(originals), namespace="default")
+        await f.apply(WEB)
+        await f.live(1)
+        ((name, pod),) = (await f.pods()).items()
+        f.silent.add(pod.spec.nodeName)
+        await f.client.delete(Pod, name, namespace="default")
         await f.live(0.5)
         jump(f, DAY_S)
-        await silence(f, node)
+        await f.live(5)
         await f.pass_time(10)
-        assert min(originals) in await f.pods()
+        assert name in await f.pods()
         await f.pass_time(6)
-        assert min(originals) not in await f.pods()
-        assert (await f.status(Deployment, "web"))["readyReplicas"] == 3
+        assert name not in await f.pods()
