@@ -65,9 +65,8 @@ class LeaseRenewal(Controller):
 
     async def _read_time(self) -> None:
         lease = await self.env.client.find(info_of(Lease).as_type, RECORD_LEASE, namespace="kube-system")
-        record = "" if lease is None else lease.metadata.annotations.get(RECORD_ANNOTATION, "")
-        self.time.adopt(record)
-        self.time.is_recorded = bool(record)
+        if lease is not None:
+            self.time.adopt(lease.metadata.annotations.get(RECORD_ANNOTATION, ""))
 
     async def _renew(self) -> None:
         now_s = self.env.clock.monotonic()

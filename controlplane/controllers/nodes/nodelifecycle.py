@@ -49,7 +49,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
 )
 from controlplane.controllers.nodes.one_copy import read_one_copy
 from controlplane.controllers.nodes.pod_readiness import mark_unreachable
-from controlplane.controllers.nodes.taint_times import with_earlier_silence
+from controlplane.controllers.nodes.taint_times import stored_times, with_earlier_silence
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, node_is_simulated, queue_key
 from controlplane.kube.pod_mobility import with_lost_mark
@@ -134,6 +134,9 @@ class NodeLifecycle(Controller):
         self._next_orphan_scan_s = 0.0
         self._orphaned_nodes: set[str] = set()
         self._movable: dict[Hashable, bool] = {}
+        self._tainted_earlier = {
+            entry: at_s for node in self._by_name.values() for entry, at_s in stored_times(node).items()
+        }
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         """Update the facts that each run needs, so that a run does not read the objects of all nodes."""
@@ -255,7 +258,9 @@ class NodeLifecycle(Controller):
     def _verdict_for_pods(self, name: str) -> NodeVerdict:
         """Like :meth:`_verdict`, but with the silence under earlier leaders. It counts only since the control plane was
         last cut off. Otherwise the nodes that return last from a long outage would lose their pods at once."""
-        verdict = with_earlier_silence(self._verdict(name), self._nodes.get(name), self.time.age_s)
+        verdict = with_earlier_silence(
+            self._verdict(name), self._nodes.get(name), self._tainted_earlier, self.time.age_s
+        )
         if self._cut_off_s is None:
             return verdict
         connected_for_s = self.env.clock.monotonic() - self._cut_off_s

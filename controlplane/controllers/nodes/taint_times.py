@@ -45,14 +45,21 @@ def unreachable_entry(node: Node) -> Together | None:
     return next((together(one, node) for one in node.spec.taints if (one.key, one.effect) == UNREACHABLE_TAINT), None)
 
 
-def with_earlier_silence(verdict: NodeVerdict, node: Node | None, age_s: Age) -> NodeVerdict:
-    """Let the times of a dead node count from its taint ``unreachable``, which an earlier leader may have added."""
-    if node is None or verdict.health is not NodeHealth.DEAD or (entry := unreachable_entry(node)) is None:
+def with_earlier_silence(
+    verdict: NodeVerdict, node: Node | None, earlier: Mapping[Together, float], age_s: Age
+) -> NodeVerdict:
+    """Let the times of a dead node count from its taint ``unreachable``, if an earlier leader has added that.
+
+    Args:
+        earlier: the stored times of all nodes when this term began. A later time may belong to a period of the
+            manager's clock that this leader has not read yet.
+    """
+    if node is None or verdict.health is not NodeHealth.DEAD:
         return verdict
-    since_s = stored_times(node).get(entry)
-    if since_s is None:
+    entry = unreachable_entry(node)
+    if entry is None or entry not in earlier:
         return verdict
-    tainted_s = age_s(since_s)
+    tainted_s = age_s(earlier[entry])
     return replace(
         verdict, dead_for_s=max(verdict.dead_for_s, tainted_s), silent_for_s=max(verdict.silent_for_s, tainted_s)
     )
