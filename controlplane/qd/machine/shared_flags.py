@@ -35,14 +35,14 @@ def restorable_flags(saved: Sequence[str], given: Sequence[str], folder: Path) -
     """Return the saved flags that a new machine can take, and a line for each group of the others. The flags that the
     owner has ``given`` replace saved ones. The lines quote no URL, because it may contain credentials."""
     flags = remove_flags(saved, names_of(given))
-    obstacles = {}
+    obstacles: dict[tuple[str, ...], str] = {}
     if flag_value(flags, "--archive") is not None:
-        obstacles["--archive",] = "a copy of the cluster must not write to the original's archive"
+        obstacles[("--archive",)] = "a copy of the cluster must not write to the original's archive"
     for name, beginnings in _FILES.items():
         if (path := flag_value(flags, name)) is not None and not os.path.isfile(folder / path):
             obstacles[beginnings] = f"{folder / path} is missing"
     if module := _missing_module(flag_value(flags, "--cloud-provider") or ""):
-        obstacles["--cloud-",] = f"the module {module} is not installed"
+        obstacles[("--cloud-",)] = f"the module {module} is not installed"
     lines = []
     for beginnings, why in obstacles.items():
         if names := [name for name in names_of(flags) if name.startswith(beginnings)]:

@@ -27,6 +27,7 @@ from controlplane.recovery.restore import plan_of
 from controlplane.recovery.snapshot_file import contents
 from tests.unit.api.support import Cluster
 from tests.unit.etcd.export_support import bolt
+from tests.unit.qd.cli.commands import qd
 
 LEASE = 7
 
@@ -70,6 +71,12 @@ async def test_commands_get_the_newest_value_of_each_key_with_its_revision_and_l
     assert found.keys() == {b"/a", b"/x/events/e", *dict(many)}
     assert (found[b"/a"].value, found[b"/a"].mod_revision) == (b"new", 4)
     assert found[b"/x/events/e"].lease == LEASE
+
+
+@pytest.mark.parametrize("command", ["inspect", "verify"])
+def test_a_sound_snapshot_is_not_called_damaged(tmp_path: Path, command: str) -> None:
+    result = qd("snapshot", command, str(etcd_snapshot(tmp_path, stored(service("web", "10.0.0.1")))))
+    assert result.exit_code == 0, result.stderr
 
 
 async def test_a_moved_cluster_keeps_its_addresses_and_gets_no_open_binding_or_class(tmp_path: Path) -> None:

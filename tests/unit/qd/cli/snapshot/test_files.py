@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.replaced import keep_data
 from controlplane.qd.local_cluster.restore import restore_replicas
 from tests.unit.qd.cli.commands import qd
-from tests.unit.recovery.test_etcd_snapshot import etcd_snapshot, service, stored
 
 
 def test_verify_says_what_is_in_a_file(snapshot_file: Path) -> None:
@@ -22,15 +19,10 @@ def test_verify_says_what_is_in_a_file(snapshot_file: Path) -> None:
     assert result.stdout.endswith("\nOK\n")
 
 
-@pytest.mark.parametrize("kind", ["etcd", "replaced"])
-def test_every_command_reads_what_a_restore_reads(
-    cluster: LocalCluster, snapshot_file: Path, tmp_path: Path, kind: str
-) -> None:
-    source = str(etcd_snapshot(tmp_path, stored(service("web", "10.0.0.1"))))
-    if kind == "replaced":
-        restore_replicas(cluster, snapshot_file)
-        keep_data(cluster)
-        source = str(cluster.root / "before-restore-1")
+def test_every_command_reads_the_data_that_a_restore_has_replaced(cluster: LocalCluster, snapshot_file: Path) -> None:
+    restore_replicas(cluster, snapshot_file)
+    keep_data(cluster)
+    source = str(cluster.root / "before-restore-1")
     for words in (("inspect", source), ("verify", source), ("export", source, "-")):
         result = qd("snapshot", *words)
         assert result.exit_code == 0, result.stderr
