@@ -18,6 +18,7 @@ from chaos.cluster.driver import ClusterDriver
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.event_loop.cancellation import keep_cancellation
+from controlplane.base.formats.text import read_text
 from controlplane.base.processes.tether import tethered
 from controlplane.local.ports import free_port
 from controlplane.qd.local_cluster.prometheus import find_program
@@ -43,12 +44,10 @@ def hurried(path: Path) -> str:
     Raises:
         ConfigError: the file cannot be read, or is not YAML.
     """
+    text = read_text(path, bytes_max=_RULES_BYTES_MAX)
     try:
-        if path.stat().st_size > _RULES_BYTES_MAX:
-            raise ConfigError(f"{path} is larger than {_RULES_BYTES_MAX >> 20} MiB; split it into several files")
-        text = path.read_text(encoding="utf-8")
         groups = _items(_values([yaml.compose(text, yaml.SafeLoader)], "groups"))
-    except (OSError, UnicodeDecodeError, yaml.YAMLError, RecursionError) as error:
+    except (yaml.YAMLError, RecursionError) as error:
         raise ConfigError(f"cannot read the rules in {path}: {error}") from error
     rules = _items(_values(groups, "rules"))
     delays = {*_values(groups, "interval"), *_values(groups, "query_offset"), *_values(rules, "keep_firing_for")}

@@ -55,14 +55,15 @@ def test_an_invalid_expected_alert_is_refused_with_its_place(alerts: object, mes
         parse(raw, "mine", "mine.yaml", catalogue())
 
 
-def test_hurried_rules_lose_their_delays_and_keep_everything_else(tmp_path: Path) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_hurried_rules_lose_their_delays_and_keep_everything_else(tmp_path: Path, encoding: str) -> None:
     text = """groups:
   - name: größe  # interval: 5m
     interval: {}
     rules:
       - {{alert: A, expr: up == 0, for: 5m, keep_firing_for: "{}", annotations: {{interval: 5m}}}}
 """
-    (tmp_path / "rules.yml").write_text(text.format("5m", "1h"))
+    (tmp_path / "rules.yml").write_text(text.format("5m", "1h"), encoding=encoding)
     assert hurried(tmp_path / "rules.yml") == text.format("0s", "0s")
 
 
