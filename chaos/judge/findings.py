@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
-__all__ = ["Finding", "Verdict", "judge", "speed_goal", "worst"]
+__all__ = ["Finding", "Verdict", "judge", "skipped", "speed_goal", "worst"]
 
 _SHOWN: Final = 5
 
@@ -34,6 +34,11 @@ class Finding:
     note: str = ""
     is_speed: bool = False
 
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the rule did not apply to this run. It then spoils no verdict, but no report shows it as passed."""
+        return self.verdict is Verdict.PASS and not self.checked
+
 
 def judge(rule: str, checked: int, violations: Iterable[str], *, at_least: int = 1, note: str = "") -> Finding:
     """Return FAIL if there is a violation, INCONCLUSIVE if fewer than ``at_least`` items were checked, and PASS
@@ -45,6 +50,11 @@ def judge(rule: str, checked: int, violations: Iterable[str], *, at_least: int =
         why = f"checked on {checked}, but at least {at_least} are needed"
         return Finding(rule, Verdict.INCONCLUSIVE, checked, note=f"{note}; {why}" if note else why)
     return Finding(rule, Verdict.PASS, checked, note=note)
+
+
+def skipped(rule: str, note: str) -> Finding:
+    """Return the finding of a rule that this run does not judge."""
+    return Finding(rule, Verdict.PASS, 0, note=note)
 
 
 def speed_goal(finding: Finding, *, happened: bool = True) -> Finding:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from chaos.judge.budgets import TrialBudgets
-from chaos.judge.findings import Finding, judge, speed_goal
+from chaos.judge.findings import Finding, judge, skipped, speed_goal
 from chaos.judge.stalls import doubted
 
 __all__ = ["observed_findings"]
@@ -55,6 +55,10 @@ def observed_findings(
         findings.append(_restored(observed))
     if observed.get("left_out"):
         findings.append(_left_out(observed["left_out"]))
+    if count := observed.get("faults_left_out"):
+        findings.append(
+            skipped("random faults without a target, or that would cost the majority", f"left out: {count}")
+        )
     if budgets.controllers_s is not None:
         findings.append(within("controllers and scheduler at work", "controllers_s", budgets.controllers_s))
     if budgets.first_write_s is not None:
@@ -99,7 +103,7 @@ def _left_out(kinds: Sequence[str]) -> Finding:
     """Mention the optional faults that were impossible on this cluster, so that nobody assumes that the cluster
     survived them."""
     note = f"left out: {', '.join(dict.fromkeys(kinds))}"
-    return judge("random faults that cannot be made here", 0, [], at_least=0, note=note)
+    return skipped("random faults that cannot be made here", note)
 
 
 def _new_leader(observed: Mapping[str, Any]) -> Finding:
@@ -182,5 +186,7 @@ def _during(during: Mapping[str, Any], allowed_s: float | None) -> Finding:
     samples = int(during.get("samples", 0))
     note = f"asked {samples} times; " + ("deviated: " + "; ".join(said) if said else "it held" if not broken else "")
     rule = "steady state during" if allowed_s is None else f"steady state during: lost for at most {allowed_s:g} s"
+    if allowed_s is None and not during.get("judged"):
+        return skipped(rule, f"not judged: {note}")
     result = judge(rule, samples, broken, at_least=1 if allowed_s is not None else 0, note=note.rstrip("; "))
     return result if allowed_s is None else speed_goal(result)

@@ -22,7 +22,7 @@ from chaos.judge.checks import check_all
 from chaos.judge.checks.pods import check_evictions, pauses, reasons
 from chaos.judge.claims import claim_findings
 from chaos.judge.control import against_control
-from chaos.judge.findings import Finding, Verdict, judge, speed_goal, worst
+from chaos.judge.findings import Finding, Verdict, judge, skipped, speed_goal, worst
 from chaos.judge.fleet import FLEET, fleet_findings
 from chaos.judge.limits import check_history, check_trials
 from chaos.judge.metrics import data_at_risk_finding, failover_findings
@@ -271,6 +271,8 @@ class _Trial:
             findings += judged
             observed = {**observed, "alerts": alerts}
         detail = self._begin.detail
+        if detail.get("alerts_unjudged"):
+            findings.append(skipped("the expected alerts fired", "not judged without --prometheus"))
         return TrialReport(
             self._experiment, self._n, (self.window.end_ns - self.window.begin_ns) / 1e9, found, observed, findings,
             title=str(detail.get("title", "")),
@@ -441,7 +443,8 @@ class _Trial:
         """Judge the operations and requests that failed."""
         budgets = self._budgets
         operations = self._operations(found)
-        findings = [operations] if self._writes_steadily or operations.checked or operations.violated else []
+        has_answers = found.writes_acknowledged or found.reads_answered
+        findings = [operations] if self._writes_steadily or has_answers or operations.violated else []
         if found.leases_asked:
             findings.append(self._leases(found))
         if "http" in self._workload and budgets.requests_failed is not None:
@@ -480,6 +483,8 @@ class _Trial:
         keyed = found.writes_acknowledged + found.reads_answered
         strict = budgets.operations_failed == 0 and budgets.operations_unknown == 0
         rule = "no operation failed" if strict else "no more operations failed than allowed"
+        if keyed and failed_max is None and unknown_max is None:
+            return skipped(rule, "; ".join(said) or "no budget limits them")
         return judge(rule, keyed, broken, note="; ".join(said))
 
     def _leases(self, found: ClientResults) -> Finding:
@@ -491,4 +496,6 @@ class _Trial:
         count = found.leases_failed
         broken = [f"{count} of {found.leases_asked} failed"] if most is not None and count > most else []
         rule = "no lease operation failed" if most == 0 else "no more lease operations failed than allowed"
+        if most is None:
+            return skipped(rule, f"{count} failed" if count else "no budget limits them")
         return judge(rule, found.leases_asked, broken, note=f"{count} failed" if count and not broken else "")

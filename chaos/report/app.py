@@ -208,7 +208,12 @@ def cause_text(cause: TrialCause) -> str:
 def app_as_dict(result: AppResult) -> dict[str, Any]:
     """Return the result as values that JSON can represent."""
     trials = [
-        {**asdict(t), "verdict": t.verdict.value, "causes": [{**asdict(c), "title": c.title} for c in t.causes]}
+        {
+            **asdict(t),
+            "verdict": t.verdict.value,
+            "skipped": t.result != t.verdict.value,
+            "causes": [{**asdict(c), "title": c.title} for c in t.causes],
+        }
         for t in result.trials
     ]
     return {**asdict(result), "verdict": result.verdict.value, "trials": trials}

@@ -25,7 +25,7 @@ def percent(share: float) -> float:
 def checks_by_verdict(report: Report) -> Counter[Verdict]:
     """Count the checks of a run. A check without data has neither passed nor failed."""
     findings = [*report.findings, *(finding for trial in report.trials for finding in trial.findings)]
-    return Counter(finding.verdict for finding in findings if finding.checked or finding.verdict is not Verdict.PASS)
+    return Counter(finding.verdict for finding in findings if not finding.is_skipped)
 
 
 def writes_acknowledged(trials: Iterable[TrialReport]) -> int:

@@ -440,13 +440,12 @@ def _findings(findings: Iterable[tuple[str, Finding]]) -> Element:
     """Return a table of findings. Each finding comes with a text that is shown before its rule."""
     rows = []
     for before, finding in findings:
-        unasked = finding.verdict is Verdict.PASS and not finding.checked
         note = [element("span", finding.note)] if finding.note else []
         if finding.violated:
             left = finding.violated - len(finding.violations)
             texts = [*map(_short, finding.violations), *([f"and {left:,} more"] if left else [])]
             note.append(element("ul", *(element("li", text) for text in texts)))
-        pill = _pill("n/a" if unasked else finding.verdict.value)
+        pill = _pill("n/a" if finding.is_skipped else finding.verdict.value)
         rows.append((pill, before + finding.rule, f"{finding.checked:,}", element("div", *note)))
     return _table(("", "check", "checked", "what was seen"), rows, numbers={2}, kind="checks")
 

@@ -191,7 +191,9 @@ def as_dict(report: Report, history: History | None = None) -> dict[str, Any]:
 
 def findings_as_dicts(findings: Iterable[Finding]) -> list[dict[str, Any]]:
     """Return the findings as values that JSON can represent."""
-    return [{**asdict(finding), "verdict": finding.verdict.value} for finding in findings]
+    return [
+        {**asdict(finding), "verdict": finding.verdict.value, "skipped": finding.is_skipped} for finding in findings
+    ]
 
 
 def name_of(trial: TrialReport) -> str:
@@ -252,8 +254,7 @@ def target_line(one: MeasuredTarget, before: str = "") -> str:
 
 def line(finding: Finding, before: str = "") -> str:
     """Return a finding as a line of text, followed by a line for each violation that is shown."""
-    # A rule without data in this run (no refused write, no restore) has neither passed nor failed.
-    said = "n/a" if finding.verdict is Verdict.PASS and not finding.checked else finding.verdict.value
+    said = "n/a" if finding.is_skipped else finding.verdict.value
     text = f"{said:<12} {before}{finding.rule} ({finding.checked} checked)"
     if finding.note:
         text += f"; {finding.note}"

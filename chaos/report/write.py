@@ -77,7 +77,7 @@ def _logs(folder: Path) -> Mapping[str, str]:
 
 # -- JUnit -------------------------------------------------------------------------------------------------------------
 # CI systems can show this file. It has a test case for each rule of each trial. INCONCLUSIVE becomes an error, which is
-# neither a failure nor a pass.
+# neither a failure nor a pass. A rule that checked nothing is skipped.
 
 
 def junit(report: Report, history: History | None = None) -> str:
@@ -87,7 +87,10 @@ def junit(report: Report, history: History | None = None) -> str:
         suites = [_app_suite(explain(report, history))]
     else:
         suites = [_trial_suite(trial) for trial in report.trials]
-    whole = junit_suite("the whole history", *(_rule_case("the whole history", one) for one in report.findings))
+    findings = list(report.findings)
+    if not report.trials:
+        findings.append(Finding("a trial was played", Verdict.INCONCLUSIVE, 0, note="the run has no trial"))
+    whole = junit_suite("the whole history", *(_rule_case("the whole history", one) for one in findings))
     return junit_document(*suites, whole, name="quarterdeck chaos")
 
 
@@ -109,6 +112,8 @@ def _rule_case(suite: str, finding: Finding) -> Element:
         outcome = element("failure", said, message=message, type="FAIL")
     elif finding.verdict is Verdict.INCONCLUSIVE:
         outcome = element("error", said, message=finding.note or "too little to tell", type="INCONCLUSIVE")
+    elif finding.is_skipped:
+        outcome = element("skipped", message=finding.note or "no such case occurred")
     elif finding.note:
         outcome = element("system-out", finding.note)
     return element("testcase", outcome, classname=suite, name=finding.rule, time=0)
@@ -136,6 +141,8 @@ def _app_case(result: AppResult, trial: AppTrial) -> Element:
         outcome = element("error", numbers, message=trial.doubt, type="INCONCLUSIVE")
     elif trial.hit_no_pod:
         outcome = element("skipped", message="the fault hit no pod of the application")
+    elif trial.is_idle:
+        outcome = element("skipped", message="no request depends on the pods that the fault hit")
     else:
         outcome = element("system-out", numbers)
     name = f"{trial.fault} {trial.subject}"

@@ -53,7 +53,7 @@ def journal(trials: Sequence[tuple[Experiment, TrialLog]], report: Report, *, se
         "status": _status(log),
         "deviated": bool(log.deviations),
         "steady_states": {
-            "before": _state(log.before),
+            "before": _state(log.before) if log.before else None,
             "after": _state(log.after) if log.after else None,
             "during": [_state(sample) for sample in log.during],
         },

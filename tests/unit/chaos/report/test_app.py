@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 from xml.etree import ElementTree as ET
 
+from chaos.causes import explain
 from chaos.history import History, Mark
 from chaos.judge.verdict import judge_history
 from chaos.report import render, render_app, write_all
@@ -92,3 +94,13 @@ def test_the_verdict_says_if_only_ports_were_judged() -> None:
     text = render_app(judge_history(history), history)
     assert "only that a port was open at tcp://db:5432" in text
     assert text.endswith("by open ports alone, it survived 1 of 1 faults")
+
+
+def test_a_fault_of_an_idle_pod_is_skipped_in_junit_and_json(tmp_path: Path) -> None:
+    history = Run().workload("web", "m1").trial("drain", "m1").finished()
+    result = explain(judge_history(history), history)
+    idle = replace(result, trials=[replace(result.trials[0], is_idle=True)])
+    with patch("chaos.report.write.explain", return_value=idle), patch("chaos.report.text.explain", return_value=idle):
+        write_all(tmp_path, judge_history(history), history)
+    assert ET.parse(tmp_path / "junit.xml").getroot()[0].get("skipped") == "1"
+    assert json.loads((tmp_path / "report.json").read_text())["app"]["trials"][0]["skipped"]

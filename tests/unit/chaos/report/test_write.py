@@ -117,6 +117,18 @@ def test_every_invariant_of_every_trial_is_a_test_case() -> None:
     assert properties == {"seed": "7", "title": "Isolate"}
 
 
+def test_no_report_shows_an_unchecked_rule_as_passed(tmp_path: Path) -> None:
+    during = {"samples": 9, "probes": {"the Service answers": {"asked": 9, "deviated": 3, "longest_s": 2.4}}}
+    record(tmp_path / "history.jsonl", played(during=during, faults_left_out=2).history())
+    write_all(tmp_path)
+    report = json.loads((tmp_path / "report.json").read_text())
+    findings = [*report["acts"][0]["findings"], *report["findings"]]
+    unchecked = [one["rule"] for one in findings if not one["checked"]]
+    assert {"steady state during", "a refused write has no effect"} < set(unchecked)
+    assert [one["rule"] for one in findings if one["skipped"]] == unchecked
+    assert [case.get("name") for case in ET.parse(tmp_path / "junit.xml").iterfind(".//testcase[skipped]")] == unchecked
+
+
 def test_what_is_inconclusive_is_an_error_in_junit() -> None:
     assert 'type="INCONCLUSIVE"' in junit(judge_history(tried(fault=False).history()))
 
@@ -126,6 +138,7 @@ def test_a_history_without_operations_still_gets_a_page(tmp_path: Path) -> None:
         pass
     write_all(tmp_path)
     assert "INCONCLUSIVE" in (tmp_path / "report.html").read_text()
+    assert ET.parse(tmp_path / "junit.xml").find(".//testcase[@name='a trial was played']/error") is not None
 
 
 def test_a_folder_without_a_history_is_refused(tmp_path: Path) -> None:
