@@ -12,6 +12,7 @@ uses only the client and the processes of a local cluster; it does not depend on
 Start with ``cli``, and then ``run``. ``experiment`` reads what a run does, ``faults`` has what it can inject into the
 ``cluster``, and ``flood`` the load generators. ``agent`` injects faults on other machines, and ``ctk`` offers them to
 Chaos Toolkit. ``app`` is the command ``qd chaos app``, and ``causes`` explains why an application did not pass a trial.
+``parameters`` declares the values that faults, actions and probes accept.
 ``owner`` adds an owner's maintenance to the search for faults.
 
 ``demo`` chooses the experiments of the demo. ``console`` is the command ``qd console``, and ``releases`` unpacks

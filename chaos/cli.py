@@ -45,13 +45,14 @@ from chaos.report import as_dict, matrix, render, render_repeats, targets_met, w
 from chaos.report.story import render_story
 from chaos.report.text import COLUMNS, render_brief, render_checks, slack_advice
 from chaos.run.actions import catalogue
-from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
+from chaos.run.describe import describe_experiment, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
+from chaos.run.dry_run import dry_run
 from chaos.run.interruption import interruptible
 from chaos.run.machines import temporary_machines
 from chaos.run.monitoring import Monitoring
 from chaos.run.prometheus import hurried
-from chaos.run.retarget import retargeted, unused_budgets
+from chaos.run.retarget import check_budgets, retargeted, unused_budgets
 from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
 from chaos.run.search import FaultSearch
@@ -285,7 +286,12 @@ def _rates(writes: float, slack: float) -> Rates:
 @click.argument("names", nargs=-1, metavar="NAME|FILE...", type=_EXPERIMENT)
 @click.option("--all", "every", is_flag=True, help="Run every experiment that this cluster supports.")
 @click.option("--standard", is_flag=True, help="Run the standard set of experiments.")
-@click.option("--dry-run", "is_dry", is_flag=True, help="Only show the victims, and how each fault would be undone.")
+@click.option(
+    "--dry-run",
+    "is_dry",
+    is_flag=True,
+    help="Only show the victims and the undo steps; exit with 4 if a step is impossible.",
+)
 @click.option("--machines", is_flag=True, help="Run every experiment that creates its own machines. Needs root.")
 @click.option(
     "--release",
@@ -365,13 +371,15 @@ async def run(
         if every and driver is not None:
             chosen = [e for e in chosen if e.settings.store in ("", driver.spec.store_kind)]
         target = await _found(choice, driver)
+        for each in chosen:
+            check_budgets(each, target)
         _warn_of_ignored_keys(chosen, target)
         for each in chosen:
             if each.settings.alerts and monitoring is None and each.name not in experiments.names():
                 _note(f"warning: {each.name}: its alerts are judged only with --prometheus")
         if is_dry and driver is not None:
-            await _show_plans(driver, chosen, _chosen(seed), target, output)
-            return
+            is_possible = await _show_plans(driver, chosen, _chosen(seed), target, output, slack)
+            context.exit(0 if is_possible else EXIT_CODES[Verdict.INCONCLUSIVE])
         chosen = _patient((retargeted(each, target) for each in chosen), slack)
 
         def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[ClusterDriver]:
@@ -388,16 +396,20 @@ async def run(
 
 
 async def _show_plans(
-    driver: ClusterDriver, chosen: Sequence[Experiment], seed: int, target: Target, output: str
-) -> None:
+    driver: ClusterDriver, chosen: Sequence[Experiment], seed: int, target: Target, output: str, slack: float
+) -> bool:
+    """Print what the experiments would do. Return whether all of them are possible."""
     plans = []
     click.echo(f"seed {seed}", err=output == "json")
-    for each in chosen:
+    for each in _patient(chosen, slack):
         _warn_of_few_cores(each)
-        click.echo(text := await dry_run(driver, each, seed, target), err=output == "json")
-        plans.append({"name": each.name, "steps": [line.strip() for line in text.splitlines()[1:]]})
+        found = await dry_run(driver, each, seed, target)
+        lines = [f"{each.name}: {each.title}", *found.steps, *(f"refused: {why}" for why in found.problems)]
+        click.echo("\n  ".join(lines), err=output == "json")
+        plans.append({"name": each.name, "steps": [line.strip() for line in found.steps], "problems": found.problems})
     if output == "json":
         print_json({"seed": seed, "experiments": plans})
+    return not any(plan["problems"] for plan in plans)
 
 
 async def _play(

@@ -9,6 +9,7 @@ from typing import Any
 
 from chaos.ctk.calls import function
 from chaos.faults import REGISTRY
+from chaos.parameters import Parameter
 from chaos.run.actions import ACTIONS
 from chaos.run.trial import Trial, fault_arguments
 from controlplane.base.errors import QuarterdeckError
@@ -36,7 +37,7 @@ async def _or_heal(trial: Trial, work: Awaitable[Any]) -> Any:
         raise
 
 
-def _fault(name: str, params: Mapping[str, str]) -> Callable[..., Any]:
+def _fault(name: str, params: Mapping[str, Parameter]) -> Callable[..., Any]:
     return function(
         name.replace("-", "_"), REGISTRY[name].doc, params, __name__,
         lambda trial, arguments: _or_heal(trial, _inject(trial, name, arguments)), ends_run=True,

@@ -31,6 +31,7 @@ from chaos.cluster.local import LocalDriver
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.ctk.endings import RUN, attach, is_interruption, is_toolkit
 from chaos.experiment.file import arguments_of
+from chaos.parameters import Parameter, checked
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import ActiveFault, Trial
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
@@ -183,7 +184,7 @@ async def _trial(cluster: TestCluster, lookout: ReplicaObserver) -> Trial:
 def function(
     name: str,
     doc: str,
-    params: Mapping[str, str],
+    params: Mapping[str, Parameter],
     module: str,
     work: Callable[[Trial, Mapping[str, Any]], Awaitable[Any]],
     *,
@@ -199,7 +200,8 @@ def function(
     def call(**arguments: Any) -> Any:
         attach()
         try:
-            return on_trial(lambda trial: work(trial, arguments_of(arguments)), is_probe=module.endswith("probes"))
+            given = checked(name, arguments_of(arguments), params)
+            return on_trial(lambda trial: work(trial, given), is_probe=module.endswith("probes"))
         except Exception as error:
             if is_interruption(error) or (ends_run and is_toolkit() and isinstance(error, QuarterdeckError)):
                 # Chaos Toolkit continues after any Exception of an activity, even after its own for SIGTERM.
@@ -208,7 +210,7 @@ def function(
 
     call.__name__ = call.__qualname__ = name
     call.__module__ = module
-    call.__doc__ = "\n".join([doc, *(f"    {param}: {text}" for param, text in params.items())])
+    call.__doc__ = "\n".join([doc, *(f"    {param}: {one.doc}" for param, one in params.items())])
     call.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
         [inspect.Parameter(each, inspect.Parameter.KEYWORD_ONLY, default=None) for each in params]
     )

@@ -13,20 +13,21 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final
 
 from chaos.cluster.machine_cluster import MACHINES_MAX
-from chaos.cluster.selectors import MODES, check_labels, check_selector
+from chaos.cluster.selectors import check_labels, check_selector
 from chaos.cluster.undo import JSON
-from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own, without_values
+from chaos.experiment.providers import ANSWER_FIELDS, Call, HttpCall, ProviderReader, is_own, without_values
 from chaos.experiment.reader import ValueReader, near
 from chaos.experiment.runtime import FREQUENCY_S_MIN, Strategies, read_runtime
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
 from chaos.judge.alerts import ExpectedAlert
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
+from chaos.parameters import Parameter
 from chaos.workload.load import MACHINE_PARTS, PARTS
 from chaos.workload.paths import PATH_PARTS
 from controlplane.base.errors import ConfigError
@@ -52,13 +53,14 @@ __all__ = [
 class Catalogue:
     """The actions, probes and faults that an experiment may name.
 
-    ``actions`` and ``probes`` map function -> argument -> description. ``faults`` maps each fault to its default
-    selector, which is empty if the fault has no target.
+    ``actions`` and ``probes`` map function -> argument -> declaration. ``faults`` maps each fault to its default
+    selector, which is empty if the fault has no target. ``answers`` has the type of each probe's answer.
     """
 
-    actions: Mapping[str, Mapping[str, str]]
-    probes: Mapping[str, Mapping[str, str]]
+    actions: Mapping[str, Mapping[str, Parameter]]
+    probes: Mapping[str, Mapping[str, Parameter]]
     faults: Mapping[str, str]
+    answers: Mapping[str, type]
 
 
 # -- an experiment -----------------------------------------------------------------------------------------------------
@@ -78,6 +80,8 @@ _TOP: Final = (
 _ACTIVITY: Final = ("type", "name", "provider", "pauses", "background", "tolerance", "controls", "ref")
 _PROVIDER: Final = ("type", "module", "func", "arguments", "secrets")
 _CHOICE: Final = ("fault", "weight", "target", "mode", "value", "for_s", "params", "optional")
+_AIM: Final = ("target", "mode", "value")
+_EVERY_S_MIN: Final = 0.01
 _MODULES: Final = ("chaos.ctk.actions", "chaos.ctk.probes")
 _SAFEGUARDS: Final = "chaosaddons.controls.safeguards"
 _OTHER_CONTROL: Final = f"only {_SAFEGUARDS} at the top level is supported; remove this control, or use `chaos run`"
@@ -190,6 +194,8 @@ def parse(
     reader.keys(hypothesis, "steady-state-hypothesis", ("title", "probes", "controls"))
     if hypothesis.get("controls"):
         reader.refuse("steady-state-hypothesis.controls", _OTHER_CONTROL)
+    if "steady-state-hypothesis" in top and not hypothesis.get("probes"):
+        reader.refuse("steady-state-hypothesis", "has no probes, so it checks nothing; add a probe, or remove it")
     reader.declared += reader.items(top["method"], "method")
     reader.declared += reader.items(hypothesis.get("probes"), "steady-state-hypothesis.probes")
     method = reader.activities(top["method"], "method")
@@ -211,11 +217,13 @@ def parse(
     activities = (*found.hypothesis, *method, *found.rollbacks, *found.safeguards)
     if not any(one.call or one.tolerance_call for one in activities):
         reader.ignore(top, "", "secrets")
-    if not found.hypothesis:
-        reader.ignore(found.settings.budgets, "", "steady_gap_s")
+    if not found.hypothesis and found.settings.budgets.get("steady_gap_s") is not None:
+        reader.refuse("steady-state-hypothesis", "is missing, so nothing would check the budget steady_gap_s")
     for probe in found.hypothesis:
         reader.ignore(probe.raw, probe.where, "background")
     strategies = read_runtime(reader, top.get("runtime"), runs_commands=any(one.runs_commands for one in activities))
+    if not found.hypothesis and "during" in strategies.moments:
+        reader.refuse("runtime.hypothesis", "has no probes to ask; add a steady-state-hypothesis")
     return replace(found, strategies=strategies, ignored=tuple(dict.fromkeys(reader.ignored)))
 
 
@@ -270,7 +278,7 @@ class _ExperimentReader(ProviderReader):
         kind = raw.get("type")
         if kind not in ("action", "probe"):
             self.refuse(f"{where}.type", f"{kind!r}: must be action or probe")
-        if tolerance and "tolerance" not in raw:
+        if tolerance and raw.get("tolerance") is None:
             self.refuse(f"{where}.tolerance", "is missing: a probe of the steady state needs the expected answer")
         provider = self.mapping(raw.get("provider"), f"{where}.provider")
         call = None if is_own(provider) else self.call(provider, f"{where}.provider")
@@ -278,9 +286,11 @@ class _ExperimentReader(ProviderReader):
         if not call and provider["module"] == _MODULES[0]:
             if tolerance or (func == RANDOM_FAULTS and not where.startswith("method")):
                 self.refuse(f"{where}.provider.func", f"the action {func} belongs in the method")
-            self.ignore(raw, where, "tolerance")
+            if raw.get("tolerance") is not None:
+                self.refuse(f"{where}.tolerance", f"the action {func} has no answer to check; use a probe")
         every_s = raw.get("frequency")
-        expected, tolerance_call = self.tolerance(raw.get("tolerance"), f"{where}.tolerance")
+        shape = ANSWER_FIELDS.get(func) if call else self._catalogue.answers.get(func)
+        expected, tolerance_call = self.tolerance(raw.get("tolerance"), f"{where}.tolerance", shape)
         pauses = self.mapping(self.configured(raw.get("pauses") or {}, f"{where}.pauses"), f"{where}.pauses")
         self.keys(pauses, f"{where}.pauses", ("before", "after"))
         return Activity(
@@ -308,6 +318,8 @@ class _ExperimentReader(ProviderReader):
         func = self.text(provider.get("func"), f"{where}.func")
         known = self._catalogue.actions if provider["module"] == _MODULES[0] else self._catalogue.probes
         if func not in known:
+            if func in self._catalogue.actions or func in self._catalogue.probes:
+                self.refuse(f"{where}.module", f"{func} is in {_MODULES[func in self._catalogue.probes]}")
             self.refuse(f"{where}.func", f"{func!r}: unknown{near(func, known)}")
         arguments = self._arguments(provider.get("arguments") or {}, func, known[func], f"{where}.arguments")
         if "labels" in arguments:
@@ -315,29 +327,51 @@ class _ExperimentReader(ProviderReader):
             self._labels(str(target), arguments["labels"], f"{where}.arguments.labels")
         if func == CHECK_PASSES:
             self.require_permission(f"{where}.func", f"{func} runs a command")
-            self.text(arguments.get("command"), f"{where}.arguments.command")
-            self.mapping(arguments.get("environment", {}), f"{where}.arguments.environment")
-            for name in ("within_s", "timeout_s", "settle_s", "watch_s"):
-                self.number(arguments.get(name, 0), f"{where}.arguments.{name}")
         if func == "promql":
             self._url(arguments, f"{where}.arguments")
-            self.text(str(arguments.get("query", "")), f"{where}.arguments.query")
-            self._seconds(arguments.get("timeout_s", 1), f"{where}.arguments.timeout_s")
         return func, arguments
 
-    def _arguments(self, value: Any, func: str, known: Mapping[str, str], where: str) -> dict[str, JSON]:
+    def _arguments(self, value: Any, func: str, known: Mapping[str, Parameter], where: str) -> dict[str, JSON]:
+        """Check arguments against the declared parameters, and return the values to use."""
         written = {key: self._substituted(item, f"{where}.{key}") for key, item in self.mapping(value, where).items()}
-        arguments = arguments_of(written)
-        for key in arguments:
+        self._refuse_settings(written, where, known)
+        for key in written:
             if key not in known:
                 self.refuse(f"{where}.{key}", f"{func} has no such argument{near(key, known)}")
+        arguments = {
+            key: self._argument(item, known[key], f"{where}.{key}") for key, item in arguments_of(written).items()
+        }
+        for key, parameter in known.items():
+            if parameter.is_required and key not in arguments:
+                self.refuse(f"{where}.{key}", f"is missing: {parameter.doc}")
         if "target" in arguments:
             self._selector(arguments["target"], f"{where}.target")
-        if arguments.get("mode") is not None and arguments["mode"] not in MODES:
-            self.refuse(f"{where}.mode", f"{arguments['mode']!r}: must be one of {', '.join(MODES)}")
-        if "for_s" in arguments:
-            self.number(arguments["for_s"], f"{where}.for_s")
+        mode, count = arguments.get("mode"), arguments.get("value", 0)
+        if mode in ("fixed-percent", "random-max-percent"):
+            self.whole(count, f"{where}.value", 1, 100)
+        elif mode == "fixed" and not count:
+            self.refuse(f"{where}.value", "must be the number of victims, at least 1")
+        elif mode != "fixed" and count:
+            self.refuse(f"{where}.value", "needs the mode fixed, fixed-percent or random-max-percent")
         return arguments
+
+    def _argument(self, value: Any, parameter: Parameter, where: str) -> Any:
+        try:
+            return parameter.read(value)
+        except ConfigError as error:
+            return self.refuse(where, str(error) if isinstance(value, list | dict) else f"{value!r:.80}: {error}")
+
+    def keys(self, value: Mapping[str, Any], where: str, allowed: Iterable[str]) -> None:
+        self._refuse_settings(value, where, allowed)
+        super().keys(value, where, allowed)
+
+    def _refuse_settings(self, value: Mapping[str, Any], where: str, allowed: Iterable[str]) -> None:
+        """Refuse a setting of our extension that is written elsewhere, and say where it belongs."""
+        for key in value:
+            setting = next((one for one in _SETTINGS[1:] if one.replace("-", "_") == key.replace("-", "_")), None)
+            if setting and key not in allowed and setting not in allowed:
+                place = f"`extensions: [{{name: quarterdeck, {setting}: …}}]`"
+                self.refuse(f"{where}.{key}".lstrip("."), f"is a setting of the experiment, and belongs in {place}")
 
     def _selector(self, value: Any, where: str) -> None:
         try:
@@ -370,7 +404,7 @@ class _ExperimentReader(ProviderReader):
         for key in ("duration_s", "faults"):
             if key not in raw:
                 self.refuse(f"{where}.{key}", "is missing")
-        return FaultSchedule(
+        schedule = FaultSchedule(
             duration_s=self.number(raw["duration_s"], f"{where}.duration_s", 1.0),
             every_s=self.bounds(raw.get("every_s", [2, 6]), f"{where}.every_s"),
             at_most=self.whole(raw.get("at_most", 1), f"{where}.at_most", 1, 10),
@@ -379,6 +413,10 @@ class _ExperimentReader(ProviderReader):
                 for n, item in enumerate(self.items(raw["faults"], f"{where}.faults"))
             ],
         )
+        self.number(schedule.every_s[1], f"{where}.every_s", _EVERY_S_MIN)
+        if not any(choice.weight for choice in schedule.faults):
+            self.refuse(f"{where}.faults", "needs a fault with a weight above 0")
+        return schedule
 
     def choice(self, value: Any, where: str) -> FaultChoice:
         raw = self.mapping(value, where)
@@ -386,19 +424,21 @@ class _ExperimentReader(ProviderReader):
         fault = self.text(raw.get("fault"), f"{where}.fault")
         if fault not in self._catalogue.faults:
             self.refuse(f"{where}.fault", f"{fault!r}: unknown{near(fault, self._catalogue.faults)}")
-        target = str(raw.get("target") or self._catalogue.faults[fault])
-        if target:
-            self._selector(target, f"{where}.target")
-        params = self.mapping(raw.get("params") or {}, f"{where}.params")
-        self._arguments(params, fault, self._catalogue.actions[fault.replace("-", "_")], f"{where}.params")
+        known = self._catalogue.actions[fault.replace("-", "_")]
+        aiming = {name: one for name, one in known.items() if name in _AIM}
+        aim = self._arguments({name: raw[name] for name in _AIM if raw.get(name)}, fault, aiming, where)
+        target = aim.get("target", self._catalogue.faults[fault])
+        params = self._arguments(raw.get("params") or {}, fault, known, f"{where}.params")
         if "labels" in params:
-            self._labels(target, params["labels"], f"{where}.params.labels")
+            self._labels(str(params.get("target", target)), params["labels"], f"{where}.params.labels")
+        if "for_s" in params:
+            self.refuse(f"{where}.params.for_s", "belongs beside `fault`")
         return FaultChoice(
             fault=fault,
             weight=self.number(raw.get("weight", 1), f"{where}.weight", 0.0, 1000.0),
             target=target,
-            mode=raw.get("mode"),
-            value=self.whole(raw.get("value", 0), f"{where}.value", 0, 100),
+            mode=aim.get("mode"),
+            value=aim.get("value", 0),
             for_s=self.bounds(raw.get("for_s", [1, 3]), f"{where}.for_s"),
             params=params,
             optional=self.yes_or_no(raw.get("optional", False), f"{where}.optional"),
@@ -420,18 +460,14 @@ def arguments_of(written: Mapping[str, JSON]) -> dict[str, JSON]:
 # -- our extension -----------------------------------------------------------------------------------------------------
 
 
-BUDGETS: Final = (
-    "write_gap_s", "read_gap_s", "leader_s", "replaced_s", "controllers_s", "converged_s", "first_write_s",
-    "requests_failed", "operations_failed", "operations_unknown", "leases_failed", "pods_restarted", "elections",
-    "steady_gap_s", "downtime", "api_failed", "api_p99_s", "load_recovered_s", "sessions_lost", "memory_mib",
-    "address_gap_s", "service_failed", "ingress_failed", "paths_failed", "failing_s", "reset_s", "address_settled_s",
-    "kept_pods_ended", "urls_failed", "urls_failing_s", "urls_downtime_s", "demand_latency_s", "demand_recovered_s",
-    "served_s", "served_hung_s", "diagnosed_s",
-)  # fmt: skip
+_BUDGETS: Final = tuple(one.name for one in fields(TrialBudgets))
+_BUDGET_MAX: Final = 1e9
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
     "nodes_min", "machines", "cores_min", "provokes", "alerts",
 )  # fmt: skip
+#: The settings by which our extension is recognized, whatever its name is.
+_ONLY_OURS: Final = frozenset({"budgets", "allow-quorum-loss", "steady_s", "proves", "provokes"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,10 +510,11 @@ def _our_extension(reader: ValueReader, value: Any) -> tuple[str, dict[str, Any]
     """Return the place and the content of our extension, or empty values."""
     found: tuple[str, dict[str, Any]] = ("", {})
     for n, item in enumerate(reader.items(value, "extensions")):
-        where, raw = f"extensions[{n}]", item if isinstance(item, dict) else {}
+        where = f"extensions[{n}]"
+        raw = reader.mapping(item, where)
         if raw.get("name") == "quarterdeck" and not found[0]:
-            found = where, reader.mapping(raw, where)
-        elif raw.keys() & _SETTINGS[1:] and nearest(str(raw.get("name", "quarterdeck")), ["quarterdeck"]):
+            found = where, raw
+        elif raw.keys() & _ONLY_OURS or nearest(str(raw.get("name", "quarterdeck")), ["quarterdeck"]):
             reader.refuse(where, "these settings must be in a single extension with `name: quarterdeck`")
         else:
             reader.ignored.append(where)
@@ -505,11 +542,14 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     where, raw = _our_extension(reader, value)
     reader.keys(raw, where, _SETTINGS)
     budgets = reader.mapping(raw.get("budgets") or {}, f"{where}.budgets")
-    reader.keys(budgets, f"{where}.budgets", BUDGETS)
+    reader.keys(budgets, f"{where}.budgets", _BUDGETS)
     try:
         TrialBudgets.of(budgets)
     except ConfigError as error:
         reader.refuse(f"{where}.budgets", str(error))
+    for name, limit in budgets.items():
+        if not isinstance(limit, bool | None):
+            reader.number(limit, f"{where}.budgets.{name}", 0, _BUDGET_MAX)
     workload = tuple(str(part) for part in reader.items(raw.get("workload"), f"{where}.workload"))
     for part in workload:
         if part not in PARTS:
@@ -518,12 +558,8 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     for claim in proves:
         if claim not in CLAIMS:
             reader.refuse(f"{where}.proves", f"{claim!r}: unknown{near(claim, CLAIMS)}")
-    provokes = tuple(str(pattern) for pattern in reader.items(raw.get("provokes"), f"{where}.provokes"))
-    for pattern in provokes:
-        try:
-            re.compile(pattern)
-        except re.error as error:
-            reader.refuse(f"{where}.provokes", f"{pattern!r} is not a regular expression: {error}")
+    patterns = reader.items(raw.get("provokes"), f"{where}.provokes")
+    provokes = tuple(reader.pattern(one, f"{where}.provokes[{n}]") for n, one in enumerate(patterns))
     store = raw.get("store", "")
     if store not in ("", "embedded", "etcd"):
         reader.refuse(f"{where}.store", f"{store!r}: must be embedded or etcd")

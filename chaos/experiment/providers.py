@@ -16,19 +16,31 @@ from typing import Any, Final
 
 from chaos.cluster.undo import JSON
 from chaos.experiment.reader import ValueReader, near
-from chaos.experiment.tolerance import json_path
+from chaos.experiment.tolerance import AnswerShape, json_path, why_unfit
 from chaos.judge.urls import shown_url
 from chaos.workload.url_client import checked_url
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.config_file import Section
 from controlplane.kube.encoding.json_path import JsonPathError
 
-__all__ = ["Call", "HttpCall", "ProcessCall", "ProviderReader", "PythonCall", "is_json", "is_own", "without_values"]
+__all__ = [
+    "ANSWER_FIELDS",
+    "Call",
+    "HttpCall",
+    "ProcessCall",
+    "ProviderReader",
+    "PythonCall",
+    "is_json",
+    "is_own",
+    "without_values",
+]
 
 #: Chaos Toolkit waits for ever if an activity has no timeout. That would keep a fault in force.
 _TIMEOUT_S: Final = 60.0
 _RETRIES_MAX: Final = 100
 _COMPUTED: Final = "a value of the type probe works only with `chaos run`"
+#: The fields of the answers of providers.
+ANSWER_FIELDS: Final = {"http": ("status", "headers", "body"), "process": ("status", "stdout", "stderr")}
 _FIELDS: Final = {
     "http": ("url", "method", "headers", "arguments", "timeout", "verify_tls", "max_retries"),
     "process": ("path", "arguments", "timeout"),
@@ -175,10 +187,24 @@ class ProviderReader(ValueReader):
         arguments = self.mapping(filled.get("arguments", {}), f"{where}.arguments")
         return PythonCall(f"call {module}.{func}", str(self._folder), module, func, arguments, offered, timeout_s)
 
-    def tolerance(self, value: Any, where: str) -> tuple[JSON, Call | None]:
-        """Return a tolerance, and its call if it has the type ``probe``."""
+    def tolerance(self, value: Any, where: str, shape: AnswerShape) -> tuple[JSON, Call | None]:
+        """Return a tolerance for answers of this shape, and its call if it has the type ``probe``."""
+        found, call = self._tolerance(value, where)
+        if value is None or call is not None:
+            return found, call
+        if found is None:
+            self.refuse(where, f"{value}: has no value in configuration")
+        if missing := re.search(r"\$\{(\w+)\}", str(found)):
+            self.refuse(where, f"{missing[0]}: not defined in configuration{near(missing[1], self._configuration)}")
+        if why := why_unfit(found, shape):
+            self.refuse(where, why)
+        return found, None
+
+    def _tolerance(self, value: Any, where: str) -> tuple[JSON, Call | None]:
         if not isinstance(value, dict):
-            return self.configured(value, where), None
+            value = self.configured(value, where)
+        if not isinstance(value, dict):
+            return value, None
         kind = str(value.get("type"))
         if kind not in _TOLERANCES:
             self.refuse(
@@ -206,12 +232,14 @@ class ProviderReader(ValueReader):
     def _check_condition(self, kind: str, value: Any, where: str) -> None:
         try:
             if kind == "regex":
-                re.compile(str(value))
+                self.pattern(value, where)
             elif kind == "jsonpath":
                 json_path(self.text(value, where))
             elif not (isinstance(value, list) and len(value) == 2 and all(type(n) in (int, float) for n in value)):
                 self.refuse(where, "must be a list of two numbers")
-        except (re.error, OverflowError, RecursionError, JsonPathError) as error:
+            elif not value[0] <= value[1]:
+                self.refuse(where, f"{value}: the first number must be the smaller one")
+        except (RecursionError, JsonPathError) as error:
             self.refuse(where, f"{value!r:.80}: {error}")
 
     def _variables(self, written: Any, where: str) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from controlplane.kube.encoding.config_file import Section, nearest
 
 __all__ = ["ValueReader", "near"]
 
+#: The parts of a regular expression that depend on the surrounding text.
+_ANCHOR = re.compile(r"(?<![\[\\])[\^$]|\\[AZzbB]|\(\?<?[=!]")
 _REMARKS = ("name", "title", "description", "comment")
 
 
@@ -59,9 +61,21 @@ class ValueReader:
             self.refuse(where, "must be a string")
         return str(value).strip()
 
+    def pattern(self, value: Any, where: str) -> str:
+        """Read a regular expression. One that matches every text is refused, because it would check nothing."""
+        if isinstance(value, list | dict | None):
+            self.refuse(where, "must be a regular expression; put it in quotes")
+        try:
+            matches_empty = re.match(str(value), "")
+        except (re.error, OverflowError, RecursionError) as error:
+            return str(self.refuse(where, f"{value!r:.80} is not a regular expression: {error}"))
+        if matches_empty and not _ANCHOR.search(str(value)):
+            self.refuse(where, f"{value!r:.80}: matches every text, because it may match no characters; add ^ and $")
+        return str(value)
+
     def number(self, value: Any, where: str, low: float = 0.0, high: float = 86_400.0) -> float:
         if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value <= high:
-            self.refuse(where, f"{value!r}: must be a number from {low:g} to {high:g}")
+            self.refuse(where, f"{value!r:.80}: must be a number from {low:g} to {high:g}")
         return float(value)
 
     def whole(self, value: Any, where: str, low: int, high: int) -> int:

@@ -54,6 +54,12 @@ class ScheduledFault:
     for_s: float
     choice: FaultChoice
 
+    @property
+    def arguments(self) -> dict[str, JSON]:
+        """The arguments with which the fault is injected."""
+        aim = {"target": self.choice.target, "mode": self.choice.mode, "value": self.choice.value}
+        return {name: value for name, value in aim.items() if value} | {**self.choice.params, "for_s": self.for_s}
+
 
 def draw(schedule: FaultSchedule, choices: Sequence[FaultChoice], rand: Rand) -> list[ScheduledFault]:
     """Draw the faults in order of time. ``choices`` are those of the schedule that are possible here. Two faults of the

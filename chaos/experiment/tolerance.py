@@ -1,4 +1,5 @@
-"""Compares the answer of a probe with its tolerance, by the rules of Chaos Toolkit."""
+"""Compares the answer of a probe with its tolerance, by the rules of Chaos Toolkit. Unlike there, a tolerance never
+passes because a field that it names is missing."""
 
 from __future__ import annotations
 
@@ -7,12 +8,18 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any
+from typing import Any, Final
 
-from chaos.cluster.undo import JSON
+from chaos.cluster.undo import JSON, ImpossibleError
+from chaos.experiment.reader import near
 from controlplane.kube.encoding.json_path import Step, find, parse_path
 
-__all__ = ["json_path", "within"]
+__all__ = ["AnswerShape", "json_path", "why_unfit", "within"]
+
+#: The type of an answer, or the fields of an answer that is a mapping. None: the answer of a user's function.
+AnswerShape = type | tuple[str, ...] | None
+#: The beginning of a JSONPath, up to its first ``[*]``, ``.*`` or filter outside of quotes.
+_BEFORE_SEARCH: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|\\.|(?!\[\s*[*?]|\.\*).)*""", re.DOTALL)
 
 
 def within(answer: Any, tolerance: JSON) -> bool:
@@ -21,10 +28,16 @@ def within(answer: Any, tolerance: JSON) -> bool:
     A tolerance is a value, a list of two values as a range, another list as a choice, or a mapping of the type
     ``range``, ``regex`` or ``jsonpath``. If the answer has a ``status``, a number is compared with that, and every list
     is a choice.
+
+    Raises:
+        ImpossibleError: the answer lacks the field that ``target`` names.
     """
     if isinstance(tolerance, dict):
-        if tolerance.get("target") and isinstance(answer, dict):
-            answer = answer.get(tolerance["target"], answer)
+        if target := tolerance.get("target"):
+            fields = answer if isinstance(answer, dict) else {}
+            if target not in fields:
+                raise ImpossibleError(f"the answer lacks the tolerance's target {target!r}{near(target, fields)}")
+            answer = fields[target]
         if tolerance.get("type") == "range":
             return _in_range(answer, *tolerance["range"])
         if tolerance.get("type") == "jsonpath":
@@ -41,6 +54,43 @@ def within(answer: Any, tolerance: JSON) -> bool:
         except TypeError:  # a text cannot be compared with numbers
             return False
     return bool(answer == tolerance)
+
+
+def why_unfit(tolerance: JSON, shape: AnswerShape) -> str:
+    """Return why a well-formed tolerance cannot judge an answer of this shape, or an empty string."""
+    if isinstance(shape, tuple):
+        return _why_unfit_for_fields(tolerance, shape)
+    if shape is None:
+        return ""
+    kind = tolerance["type"] if isinstance(tolerance, dict) else ""
+    if kind and "target" in tolerance:
+        return "the answer of this probe has no fields; remove target"
+    if shape is bool:
+        return "" if within(True, tolerance) or within(False, tolerance) else "must be true or false for this probe"
+    if shape is list:
+        return "" if kind in ("regex", "jsonpath") or isinstance(tolerance, list) else "must be a list for this probe"
+    if kind in ("range", "regex"):
+        return ""
+    numbers = tolerance if isinstance(tolerance, list) else [tolerance]
+    if not numbers or not all(type(one) in (int, float) and within(one, tolerance) for one in numbers):
+        return "must be a number or [lowest, highest] for this probe"
+    return ""
+
+
+def _why_unfit_for_fields(tolerance: JSON, fields: tuple[str, ...]) -> str:
+    if not isinstance(tolerance, dict):
+        statuses = tolerance if isinstance(tolerance, list) else [tolerance]
+        if statuses and all(type(one) is int for one in statuses):
+            return ""
+        return f"must be a status or a list of statuses, or have a type and one of the targets {', '.join(fields)}"
+    if "target" in tolerance:
+        target = tolerance["target"]
+        return "" if target in fields else f"the answer lacks the target {target!r}{near(target, fields)}"
+    if tolerance["type"] == "regex":
+        return ""
+    if tolerance["type"] == "jsonpath" and find(json_path(tolerance["path"])[:1], dict.fromkeys(fields)):
+        return ""
+    return f"needs one of the targets {', '.join(fields)}"
 
 
 def json_path(text: str) -> tuple[Step, ...]:
@@ -65,7 +115,18 @@ def _has_path(answer: Any, tolerance: Mapping[str, Any]) -> bool:
         with suppress(ValueError, RecursionError):  # a path finds nothing in plain text
             answer = json.loads(answer)
     found = find(json_path(tolerance["path"]), answer)
+    if not found and not _was_searched(answer, tolerance["path"].strip()):
+        return False
     if "expect" in tolerance:
         expected = tolerance["expect"]
         return found == (expected if isinstance(expected, list) else [expected])
     return bool(found) if tolerance.get("count") is None else len(found) == tolerance["count"]
+
+
+def _was_searched(answer: Any, path: str) -> bool:
+    """Report whether the answer has the list or mapping in which a path has found nothing."""
+    match = _BEFORE_SEARCH.match(path)
+    if match is not None and match[0] != path:  # Go writes an empty list as null
+        return any(isinstance(one, dict | list | None) for one in find(json_path(match[0]), answer))
+    container = list if re.search(r"\d\s*\]$", path) else dict
+    return any(isinstance(one, container) for one in find(json_path(path)[:-1], answer))

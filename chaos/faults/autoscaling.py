@@ -22,7 +22,8 @@ from chaos.cluster.observe import DeploymentPods
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults import cloud_settings
 from chaos.faults.added_nodes import remove_unless_needed
-from chaos.faults.fault import Fault, known, word
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, Word, checked
 from chaos.workload import demand_app, fetch
 from chaos.workload.demand_app import APP, LABELS, NAMESPACE, NODES_ADDED_MAX, PODS_FIRST, PORT
 from controlplane.base.errors import ConfigError
@@ -94,16 +95,15 @@ class AutoscaledApp(Fault):
     prepares = True
     doc = "deploy an application with an autoscaler, and let the cluster add nodes; healing removes all of that"
     target = ""
-    params: Mapping[str, str] = {"autoscaler": "on, or off to leave out the HorizontalPodAutoscaler"}
+    params: Mapping[str, Parameter] = {
+        "autoscaler": Word("on, or off to leave out the HorizontalPodAutoscaler", ("on", "off"), default="on")
+    }
 
     def missing(self, cluster: TestCluster) -> str | None:
         return why_not(cluster.local)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        given = params.get("autoscaler", "on")  # YAML reads on and off as true and false
-        given = ("off", "on")[given] if isinstance(given, bool) else given
-        switch = word(self.name, {"autoscaler": given}, "autoscaler", "on", ("on", "off"))
+        switch = checked(self.name, params, self.params)["autoscaler"]
         local = cluster.local
         first = [node.name for node in local.spec.nodes]
         group = {"min": len(first), "max": len(first) + NODES_ADDED_MAX, **_TIMERS}

@@ -15,8 +15,9 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.commands import run_qd
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
 from chaos.faults.process import restart
+from chaos.parameters import Parameter, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client.backup_objects import read_settings
@@ -43,11 +44,11 @@ class EnableBackups(Fault):
     name = "backups"
     doc = "enable backups to chaos/backups in the cluster's folder, unless it has its own; healing disables them"
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
     prepares = True
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         return Injection(self.name, (), {}, (Undo(self.name, {}),), quorum_lost=False, says="enable backups")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -70,10 +71,10 @@ class BackupLoss(Fault):
     name = "backup-loss"
     doc = "make the backup location look unmounted, until healed; needs `backups`"
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         says = "the backup location is not mounted"
         return Injection(self.name, (), {}, (Undo(self.name, {}),), quorum_lost=False, says=says)
 
@@ -95,7 +96,7 @@ class NoArchive(Fault):
     name = "no-archive"
     doc = "restart a control-plane replica without --archive, and let it lead again if it led; healing restarts it"
     target = "leader"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         if cluster.driver.spec.store:
@@ -103,7 +104,7 @@ class NoArchive(Fault):
         return None if cluster.driver.spec.archive else "the cluster has no archive"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if len(targets) != 1 or targets[0] not in cluster.seen.replicas:
             raise ConfigError(f"{self.name}: {', '.join(targets)}: must be one replica")
         undo = (Undo(self.name, {"name": targets[0]}),)

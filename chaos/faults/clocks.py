@@ -13,8 +13,9 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.selectors import TargetError, quorum_lost
 from chaos.cluster.undo import JSON, Injection, Undo
-from chaos.faults.fault import Fault, known, number
+from chaos.faults.fault import Fault
 from chaos.faults.process import restart
+from chaos.parameters import Number, Parameter, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.qd.local_cluster.faults.clocks import Clocks, library
@@ -90,11 +91,12 @@ class ClockStep(_OnClock):
 
     name = "clock-step"
     doc = "change the wall clock by some seconds, until healed"
-    params: Mapping[str, str] = {"step_s": "seconds, 3600 by default; negative: backwards"}
+    params: Mapping[str, Parameter] = {
+        "step_s": Number("seconds, 3600 by default; negative: backwards", -10_000_000, 10_000_000, default=3600)
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        step_s = number(self.name, params, "step_s", 3600, -10_000_000, 10_000_000)
+        step_s = checked(self.name, params, self.params)["step_s"]
         return self._planned(cluster, targets, {"offset_s": step_s}, f"a jump of {step_s:+g} s of the wall clock")
 
 
@@ -103,11 +105,12 @@ class ClockSkew(_OnClock):
 
     name = "clock-skew"
     doc = "make the wall clock run too fast or too slowly, until healed"
-    params: Mapping[str, str] = {"rate": "seconds on this clock per real second, 2 by default"}
+    params: Mapping[str, Parameter] = {
+        "rate": Number("seconds on this clock per real second, 2 by default", 0.1, 10, default=2)
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        rate = number(self.name, params, "rate", 2, 0.1, 10)
+        rate = checked(self.name, params, self.params)["rate"]
         if rate == 1:
             raise ConfigError(f"{self.name}: rate must not be 1, which changes nothing")
         return self._planned(cluster, targets, {"rate": rate}, f"a wall clock {rate:g} times as fast")
@@ -119,11 +122,10 @@ class MonotonicJump(_OnClock):
     name = "monotonic-jump"
     doc = "move both clocks forward, as after a frozen machine; healing restarts the process with the right time"
     monotonic = True
-    params: Mapping[str, str] = {"jump_s": "seconds, 5 by default"}
+    params: Mapping[str, Parameter] = {"jump_s": Number("seconds, 5 by default", 0.1, 100_000, default=5)}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        jump_s = number(self.name, params, "jump_s", 5, 0.1, 100_000)
+        jump_s = checked(self.name, params, self.params)["jump_s"]
         return self._planned(cluster, targets, {"offset_s": jump_s}, f"a jump of {jump_s:g} s of both clocks")
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:

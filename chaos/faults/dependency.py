@@ -22,10 +22,11 @@ from chaos.cluster.proxies import FaultLease, why_no_orders
 from chaos.cluster.target import TargetUrl
 from chaos.cluster.undo import JSON, DeviationError, ImpossibleError, Injection, Undo
 from chaos.cluster.workloads import list_messages, workload_of
-from chaos.faults.fault import Fault, known, number
+from chaos.faults.fault import Fault
 from chaos.faults.namespaces import DISPOSABLE
 from chaos.judge.dependencies import DEPENDENCY, Dependency
 from chaos.judge.urls import is_answer, shown_urls
+from chaos.parameters import Number, Parameter, Structure, Text, checked
 from chaos.workload.urls import UrlUser, unanswered_urls
 from controlplane.base.errors import ConfigError
 from controlplane.base.event_loop.cancellation import keep_cancellation
@@ -63,10 +64,10 @@ class DependencyLoss(Fault):
     name = "dependency-loss"
     doc = "silence and then refuse one caller of a Service, and judge it; only in the cluster of `qd chaos app`"
     target = ""
-    params: Mapping[str, str] = {
-        "service": "NAMESPACE/NAME",
-        "callers": "the calling workload, and then those that depend on it",
-        "slack": "factor for the time limits",
+    params: Mapping[str, Parameter] = {
+        "service": Text("NAMESPACE/NAME", is_required=True),
+        "callers": Structure("the calling workload, and then those that depend on it", list, is_required=True),
+        "slack": Number("factor for the time limits", 1, 100, default=1),
     }
 
     def __init__(self) -> None:
@@ -77,10 +78,9 @@ class DependencyLoss(Fault):
         return why_no_orders(cluster.local) if is_temporary else "it needs `qd chaos app --dependencies`"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        if not (params.get("service") and params.get("callers")):
-            raise ConfigError(f"{self.name} needs the parameters service and callers")
-        args = {**params, "slack": number(self.name, params, "slack", 1, 1, 100)}
+        args = checked(self.name, params, self.params)
+        if not args["callers"]:
+            raise ConfigError(f"{self.name}: callers is empty")
         return Injection(self.name, (), args, (), quorum_lost=False, says=f"silence and refuse {args['service']}")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:

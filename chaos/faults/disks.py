@@ -32,11 +32,12 @@ from chaos.cluster.damage_notes import is_same_file, write_note
 from chaos.cluster.driver import Capability
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known, word
+from chaos.faults.fault import Fault
 from chaos.faults.process import restart, until_serving
 from chaos.faults.small_disk import SmallDisk
 from chaos.faults.small_disk import missing as small_disk_missing
 from chaos.judge.claims import UNSYNCED_TAIL
+from chaos.parameters import Parameter, Whole, Word, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.qd.local_cluster.faults import damage
@@ -97,10 +98,10 @@ class DiskFull(DiskFault):
 
     name = "disk-full"
     doc = "fill a control-plane replica's disk, until healed: a small file system as root, otherwise a failpoint"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         real = small_disk_missing() is None and cluster.driver.can(Capability.DATA_FILES)
         how = "its data moves to a small file system, which is filled" if real else "a failpoint fails every write"
         undo = [{"name": name, "mounted": real} for name in targets]
@@ -143,14 +144,15 @@ class DiskError(DiskFault):
 
     name = "disk-error"
     doc = "make writes or fsyncs of a control-plane replica's log fail (a failpoint), until healed"
-    params: Mapping[str, str] = {
-        "errno": "EIO (the default), EROFS or ENOSPC", "at": "sync (the default) or write",
-    }  # fmt: skip
+    params: Mapping[str, Parameter] = {
+        "errno": Word("EIO (the default), EROFS or ENOSPC", ("EIO", "EROFS", "ENOSPC"), default="EIO"),
+        "at": Word("sync (the default) or write", ("sync", "write"), default="sync"),
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        code = word(self.name, params, "errno", "EIO", ("EIO", "EROFS", "ENOSPC"))
-        at = word(self.name, params, "at", "sync", ("sync", "write"))
+        given = checked(self.name, params, self.params)
+        code = given["errno"]
+        at = given["at"]
         spec = f"wal.{at}.before=error:{code},wal.open.write.after=error:{code}"
         says = f"every {at} of the log of {', '.join(targets)} fails with {code} (a failpoint)"
         return self._planned(cluster, targets, {"spec": spec}, [{"name": name} for name in targets], says)
@@ -166,11 +168,10 @@ class DiskDelay(DiskFault):
 
     name = "disk-delay"
     doc = "delay every fsync of a control-plane replica's log (a failpoint), until healed"
-    params: Mapping[str, str] = {"ms": "delay in milliseconds, 500 by default"}
+    params: Mapping[str, Parameter] = {"ms": Whole("delay in milliseconds, 500 by default", 1, 10_000, default=500)}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        delay_ms = integer(self.name, params, "ms", 500, 1, 10_000)
+        delay_ms = checked(self.name, params, self.params)["ms"]
         says = f"every sync of the log of {', '.join(targets)} takes {delay_ms} ms longer (a failpoint)"
         planned = self._planned(cluster, targets, {}, [{"name": name} for name in targets], says)
         return replace(planned, args={"spec": f"wal.sync.before=delay:{delay_ms}"}, quorum_lost=False)
@@ -195,12 +196,12 @@ class LoseUnsynced(DiskFault):
         "kill -9 of a replica between write and fsync of its log; data without fsync is removed; stays down "
         "until healed"
     )
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
     #: Smallest and largest percentage of the unsynced frame that stays in the file.
     kept = (0, 0)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         keep = {name: rand.randint(*self.kept) / 100 for name in targets}
         says = f"kill -9 {', '.join(targets)} before an fsync, and {self._loses()} of the data without fsync is lost"
         return self._planned(cluster, targets, {"keep": keep}, [{"name": name} for name in targets], says)
@@ -228,12 +229,13 @@ class Tear(LoseUnsynced):
         "until healed. With where: snapshot, kill -9 and cut off the end of the newest snapshot; restarted; "
         "healing restores the file"
     )
-    params: Mapping[str, str] = {"where": "wal (the default) or snapshot"}
+    params: Mapping[str, Parameter] = {
+        "where": Word("wal (the default) or snapshot", ("wal", "snapshot"), default="wal")
+    }
     kept = (1, 99)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        if word(self.name, params, "where", "wal", ("wal", "snapshot")) == "wal":
+        if checked(self.name, params, self.params)["where"] == "wal":
             return super().plan(cluster, targets, {}, rand)
         _one(self.name, targets)
         cluster.driver.require(Capability.DATA_FILES, ConfigError, self.name)
@@ -293,13 +295,14 @@ class Flip(DiskFault):
     name = "flip"
     doc = "kill -9 of a replica, flip one bit of its log or newest snapshot, and restart it; healing restores the file"
     target = "follower"
-    params: Mapping[str, str] = {"where": "wal (the default) or snapshot"}
+    params: Mapping[str, Parameter] = {
+        "where": Word("wal (the default) or snapshot", ("wal", "snapshot"), default="wal")
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        where = word(self.name, params, "where", "wal", ("wal", "snapshot"))
+        where = checked(self.name, params, self.params)["where"]
         _one(self.name, targets)
-        place = integer(self.name, {"place": rand.randint(0, 999_999)}, "place", 0, 0, 999_999)
+        place = rand.randint(0, 999_999)
         says = f"kill -9 {targets[0]}, and one bit of its {where} is flipped"
         args = {"where": where, "place": place, "bit": rand.randint(0, 7)}
         return self._planned(cluster, targets, args, [{"name": targets[0]}], says)

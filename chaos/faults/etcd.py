@@ -9,7 +9,8 @@ import grpc
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client.members_client import MembersClient
@@ -25,7 +26,7 @@ _CALL_S: Final = 60.0
 
 class _OnEtcd(Fault):
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         return None if cluster.driver.spec.store else f"it needs a cluster on etcd: {hints.start(store='etcd')}"
@@ -36,7 +37,7 @@ class StoreFull(_OnEtcd):
     doc = "etcd raises its alarm NOSPACE and refuses writes that add data, until healed"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         return Injection(self.name, (), {}, (Undo(self.name, {}),), quorum_lost=True, says="etcd is full")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -52,7 +53,7 @@ class StoreDefragment(_OnEtcd):
     doc = "defragment each member of etcd, which serves nothing meanwhile"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         return Injection(self.name, (), {}, (), quorum_lost=False, says="defragment etcd")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -71,7 +72,7 @@ class StoreMemberReplace(_OnEtcd):
     target = "etcd-1"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if len(targets) != 1 or targets[0] not in cluster.seen.store or cluster.seen.store_down:
             raise ConfigError(f"{self.name}: the target must be one member of etcd, and all members must run")
         undo, says = (Undo(self.name, {"replace": targets[0]}),), f"replace {targets[0]}"

@@ -12,16 +12,16 @@ ImpossibleError or is reported by ``missing``; it is never skipped silently.
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, Protocol
 
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.undo import JSON, Injection, Undo
+from chaos.parameters import Parameter
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 
-__all__ = ["Fault", "integer", "known", "nodes_only", "number", "word"]
+__all__ = ["Fault", "nodes_only"]
 
 
 class Fault(Protocol):
@@ -34,8 +34,8 @@ class Fault(Protocol):
     doc: str
     #: Selector of the targets when an experiment names none. It is empty if the fault has no targets.
     target: str
-    #: Parameters of the fault, each with a description.
-    params: Mapping[str, str]
+    #: Parameters of the fault. ``plan`` reads them with :func:`chaos.parameters.checked`.
+    params: Mapping[str, Parameter]
     #: The fault kills containers of its victims. Their restarts are expected and counted.
     kills_containers: bool = False
     #: Pods that may disappear when the fault is undone: none, its victims, or some that cannot be named in advance.
@@ -57,6 +57,11 @@ class Fault(Protocol):
             ConfigError: a parameter or a target does not fit; the message names it.
         """
         ...
+
+    async def check(self, cluster: TestCluster, injection: Injection) -> None:
+        """Raise ImpossibleError if the cluster's objects rule out a planned fault. This has no effect on the cluster,
+        so a dry run calls it too."""
+        return
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         """Inject the fault and return facts about it.
@@ -80,47 +85,9 @@ class Fault(Protocol):
         ...
 
 
-# -- parameters --------------------------------------------------------------------------------------------------------
-# These functions read a parameter and check its range. Their errors name the fault and the parameter.
-
-
-def known(fault: str, params: Mapping[str, JSON], allowed: Iterable[str]) -> None:
-    """Refuse parameters that the fault does not have. The message suggests the most similar name."""
-    names = sorted(allowed)
-    for name in params:
-        if name not in names:
-            near = difflib.get_close_matches(name, names, n=1)
-            hint = f"; did you mean {near[0]!r}?" if near else f"; it has the parameters {', '.join(names) or 'none'}"
-            raise ConfigError(f"{fault}: unknown parameter {name!r}{hint}")
-
-
 def nodes_only(fault: str, targets: Iterable[str], nodes: Iterable[str]) -> None:
     """Refuse targets that are not nodes. The message lists the nodes."""
     there = list(nodes)
     for name in targets:
         if name not in there:
             raise ConfigError(f"{fault}: {name} is not a node; there are: {', '.join(there)}")
-
-
-def number(fault: str, params: Mapping[str, JSON], name: str, default: float, low: float, high: float) -> float:
-    """Read a number in [low, high]."""
-    value = params.get(name, default)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value <= high:
-        raise ConfigError(f"{fault}: {name} is {value!r}: must be a number from {low:g} to {high:g}")
-    return float(value)
-
-
-def integer(fault: str, params: Mapping[str, JSON], name: str, default: int, low: int, high: int) -> int:
-    """Read a whole number in [low, high]."""
-    value = params.get(name, default)
-    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise ConfigError(f"{fault}: {name} is {value!r}: must be a whole number from {low} to {high}")
-    return value
-
-
-def word(fault: str, params: Mapping[str, JSON], name: str, default: str, among: Iterable[str]) -> str:
-    """Read a parameter that must be one of the given words."""
-    value, words = params.get(name, default), list(among)
-    if value not in words:
-        raise ConfigError(f"{fault}: {name} is {value!r}: must be one of {', '.join(words)}")
-    return str(value)

@@ -15,9 +15,10 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.selectors import TargetError
 from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
+from chaos.faults.fault import Fault, nodes_only
 from chaos.flood import dns, tenant
 from chaos.flood.generators import CLIENTS_MAX, GeneratorOrder, Generators, GeneratorTally
+from chaos.parameters import Number, Parameter, Whole, Word, checked
 from controlplane.base.rand import Rand
 from controlplane.base.security import identity
 from controlplane.client.etcd_client import Acknowledged, prefix_end
@@ -56,8 +57,19 @@ _ETCD_BINDING: Final = {
     "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
     "subjects": [{"kind": "User", "name": _ETCD_USER.name}],
 }
-_CLIENTS: Final = {"clients": f"number of clients, each with its own connection; 300 by default, at most {CLIENTS_MAX}"}
-_RETRY: Final = {"retry_s": "a fixed pause after a failure; by default, clients back off and obey Retry-After"}
+_CLIENTS: Final = {
+    "clients": Whole(
+        f"number of clients, each with its own connection; 300 by default, at most {CLIENTS_MAX}",
+        1,
+        CLIENTS_MAX,
+        default=300,
+    )
+}
+_RETRY: Final = {
+    "retry_s": Number(
+        "a fixed pause after a failure; by default, clients back off and obey Retry-After", 0, 60, default=0
+    )
+}
 
 
 class Tenant(Fault):
@@ -66,17 +78,16 @@ class Tenant(Fault):
     name = "tenant"
     doc = "add the accounts and objects that `flood` and `crowd` need; healing deletes them"
     target = ""
-    params: Mapping[str, str] = {
-        "pods": "number of pods of 2 KB that are never scheduled, 0 by default",
-        "keys": "number of keys of 2 KB in the etcd API, 0 by default",
+    params: Mapping[str, Parameter] = {
+        "pods": Whole("number of pods of 2 KB that are never scheduled, 0 by default", 0, _OBJECTS_MAX, default=0),
+        "keys": Whole("number of keys of 2 KB in the etcd API, 0 by default", 0, _OBJECTS_MAX, default=0),
     }
     prepares = True
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        args = checked(self.name, params, self.params)
         if active(cluster, self.name):
             raise TargetError(f"{self.name}: there is a tenant already: heal that first")
-        args = {name: integer(self.name, params, name, 0, 0, _OBJECTS_MAX) for name in self.params}
         says = f"a tenant stores {args['pods']} pods and {args['keys']} keys"
         return Injection(self.name, (), args, (Undo(self.name, {}),), quorum_lost=False, says=says)
 
@@ -111,14 +122,14 @@ class _Generated(Fault):
     def _planned(
         self, params: Mapping[str, JSON], rand: Rand, behaviour: str, doing: str, victims: Sequence[str] = ()
     ) -> Injection:
-        name, clients = f"{self.name}-{rand.token(4).hex()}", integer(self.name, params, "clients", 300, 1, CLIENTS_MAX)
-        retry_s = number(self.name, params, "retry_s", 0, 0, 60)
+        given = checked(self.name, params, self.params)
+        name, clients = f"{self.name}-{rand.token(4).hex()}", given["clients"]
         if 0 <= (files := resource.getrlimit(resource.RLIMIT_NOFILE)[1]) < clients + _OTHER_FILES:
             raise ImpossibleError(
                 f"{self.name}: {clients} clients need more than the {files} open files that a process may have here; "
                 "raise that limit (ulimit -Hn), or use --slack"
             )
-        args = {"generator": name, "behaviour": behaviour, "clients": clients, "retry_s": retry_s}
+        args = {"generator": name, "behaviour": behaviour, "clients": clients, "retry_s": given["retry_s"]}
         undo = (Undo(self.name, {"generator": name, "behaviour": behaviour}),)
         return Injection(self.name, tuple(victims), args, undo, quorum_lost=False, says=f"{clients} {doing}")
 
@@ -175,11 +186,14 @@ class Flood(_Generated):
 
     name = "flood"
     doc = f"repeat a request from many connections, until healed or for {_FLOOD_S_MAX:g} s; needs `tenant`"
-    params: Mapping[str, str] = {"requests": f"{', '.join(_FLOODS)}; the first by default", **_CLIENTS, **_RETRY}
+    params: Mapping[str, Parameter] = {
+        "requests": Word(f"{', '.join(_FLOODS)}; the first by default", _FLOODS, default="list"),
+        **_CLIENTS,
+        **_RETRY,
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        requests = word(self.name, params, "requests", "list", _FLOODS)
+        requests = checked(self.name, params, self.params)["requests"]
         if requests.startswith("etcd-") and cluster.driver.spec.store:
             raise ImpossibleError(f"{self.name}: the state is in etcd, so the replicas do not serve the etcd API")
         return self._planned(params, rand, requests, f"clients {_FLOODS[requests]}")
@@ -191,10 +205,12 @@ class DnsFlood(_Generated):
     name = "dns-flood"
     doc = f"repeat queries to the DNS server of a node, until healed or for {_FLOOD_S_MAX:g} s"
     target = "busiest-node"
-    params: Mapping[str, str] = {**_CLIENTS, "retry_s": "time after which a query is repeated, 0.1 by default"}
+    params: Mapping[str, Parameter] = {
+        **_CLIENTS,
+        "retry_s": Number("time after which a query is repeated, 0.1 by default", 0, 60, default=0),
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
         nodes_only(self.name, targets, cluster.seen.nodes)
         if len(targets) != 1:
             raise TargetError(f"{self.name}: the target must be one node, not {', '.join(targets)}")
@@ -206,12 +222,15 @@ class SteadyCrowd(_Generated):
 
     name = "crowd"
     doc = "add informers (needs `tenant`) or simulated node agents, until healed; returns when all are connected"
-    params: Mapping[str, str] = {"of": f"{', '.join(_CROWDS)}; the first by default", **_CLIENTS, **_RETRY}
+    params: Mapping[str, Parameter] = {
+        "of": Word(f"{', '.join(_CROWDS)}; the first by default", _CROWDS, default="all-pods"),
+        **_CLIENTS,
+        **_RETRY,
+    }
     prepares = True
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        kind = word(self.name, params, "of", "all-pods", _CROWDS)
+        kind = checked(self.name, params, self.params)["of"]
         if kind == "agents" and any(one.args["behaviour"] == kind for one in active(cluster, self.name)):
             raise TargetError(f"{self.name}: there are simulated agents already: heal them first")
         return self._planned(params, rand, kind, _CROWDS[kind])
@@ -232,11 +251,10 @@ class Disconnect(Fault):
     name = "disconnect"
     doc = "disconnect clients of every `crowd`; healing lets all of them connect at once"
     target = ""
-    params: Mapping[str, str] = {"percent": "share of the clients, 100 by default"}
+    params: Mapping[str, Parameter] = {"percent": Whole("share of the clients, 100 by default", 1, 100, default=100)}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        percent = integer(self.name, params, "percent", 100, 1, 100)
+        percent = checked(self.name, params, self.params)["percent"]
         crowds = active(cluster, SteadyCrowd.name)
         away = {crowd.args["generator"]: max(1, crowd.args["clients"] * percent // 100) for crowd in crowds}
         undo = tuple(Undo(self.name, {"generator": name}) for name in away)

@@ -17,8 +17,9 @@ from chaos.cluster.machine_disks import MachineDisk
 from chaos.cluster.machines import Machines
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
+from chaos.faults.fault import Fault, nodes_only
 from chaos.faults.machines import OnFleet, OnMachines, machines_of
+from chaos.parameters import Number, Parameter, Whole, Word, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.qd.local_cluster.faults.hosts import OUTSIDE
@@ -59,8 +60,7 @@ class _HalfDead(OnFleet):
 
     target = "address-holder"
 
-    def _machine(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON]) -> str:
-        known(self.name, params, self.params)
+    def _machine(self, cluster: TestCluster, targets: Sequence[str]) -> str:
         nodes_only(self.name, targets, cluster.seen.nodes)
         if len(targets) != 1:
             raise ConfigError(f"{self.name}: the target must be one machine, but it has {len(targets)}")
@@ -92,25 +92,30 @@ class BadLink(_HalfDead):
 
     name = "bad-link"
     doc = "drop frames of a machine: in one direction, towards one machine, of one kind, at random, or now and then"
-    params: Mapping[str, str] = {
-        "peer": "all (the default, with the clients), machines, or the next or the previous machine",
-        "direction": "both (the default), in or out",
-        "frames": f"{', '.join(_FRAMES)}; all by default",
-        "percent": "share of these frames, 100 by default",
-        "flap_s": "the link is bad and good in turn, each for this time",
+    params: Mapping[str, Parameter] = {
+        "peer": Word(
+            "all (the default, with the clients), machines, or the next or the previous machine",
+            ("all", "machines", "next", "previous"),
+            default="all",
+        ),
+        "direction": Word("both (the default), in or out", ("both", "in", "out"), default="both"),
+        "frames": Word(f"{', '.join(_FRAMES)}; all by default", _FRAMES, default="all"),
+        "percent": Whole("share of these frames, 100 by default", 1, 100, default=100),
+        "flap_s": Number("the link is bad and good in turn, each for this time", 0, 60, default=0),
     }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        name, nodes = self._machine(cluster, targets, params), cluster.seen.nodes
+        name, nodes = self._machine(cluster, targets), cluster.seen.nodes
         others = [one for one in machines_of(cluster).machines.hosts.names if one != name]
         place = nodes.index(name)
         neighbours = {"next": [nodes[(place + 1) % len(nodes)]], "previous": [nodes[place - 1]]}
         groups = {"all": [*others, OUTSIDE], "machines": others, **neighbours}
-        peer = word(self.name, params, "peer", "all", groups)
-        direction = word(self.name, params, "direction", "both", ("both", "in", "out"))
-        frames = word(self.name, params, "frames", "all", _FRAMES)
-        percent = integer(self.name, params, "percent", 100, 1, 100)
-        flap_s = number(self.name, params, "flap_s", 0, 0, 60)
+        given = checked(self.name, params, self.params)
+        peer = given["peer"]
+        direction = given["direction"]
+        frames = given["frames"]
+        percent = given["percent"]
+        flap_s = given["flap_s"]
         links = [(one, name) for one in groups[peer] if direction != "out"]
         links += [(name, one) for one in groups[peer] if direction != "in"]
         way = {"both": "to and from", "in": "from", "out": "to"}[direction]
@@ -145,11 +150,15 @@ class BadDisk(_HalfDead):
 
     name = "bad-disk"
     doc = "a machine's disk hangs, crawls, fills or turns read-only; healing a read-only disk reboots the machine"
-    params: Mapping[str, str] = {"state": "hung (the default), slow, full or read-only"}
+    params: Mapping[str, Parameter] = {
+        "state": Word(
+            "hung (the default), slow, full or read-only", ("hung", "slow", "full", "read-only"), default="hung"
+        )
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        name = self._machine(cluster, targets, params)
-        state = word(self.name, params, "state", "hung", ("hung", "slow", "full", "read-only"))
+        name = self._machine(cluster, targets)
+        state = checked(self.name, params, self.params)["state"]
         return self._planned(cluster, (name,), f"the disk of {name} is {state}", stops_replica=True, state=state)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -177,18 +186,23 @@ class BadProcess(_HalfDead):
 
     name = "bad-process"
     doc = "freeze or kill a process of a machine; healing thaws it, and restarts `qd server` as systemd would"
-    params: Mapping[str, str] = {
-        "process": f"command, {', '.join(_MODULES)}, or all (the default), which includes the pods",
-        "state": "frozen (the default), killed, or terminated with SIGTERM",
+    params: Mapping[str, Parameter] = {
+        "process": Word(
+            f"command, {', '.join(_MODULES)}, or all (the default), which includes the pods",
+            ("all", "command", *_MODULES),
+            default="all",
+        ),
+        "state": Word("frozen (the default), killed, or terminated with SIGTERM", _SIGNALS, default="frozen"),
     }
 
     def missing(self, cluster: TestCluster) -> str | None:
         return OnMachines.missing(self, cluster)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        name = self._machine(cluster, targets, params)
-        process = word(self.name, params, "process", "all", ("all", "command", *_MODULES))
-        state = word(self.name, params, "state", "frozen", _SIGNALS)
+        name = self._machine(cluster, targets)
+        given = checked(self.name, params, self.params)
+        process = given["process"]
+        state = given["state"]
         if state == "terminated" and process not in _MODULES:
             raise ConfigError(f"{self.name}: only {', '.join(_MODULES)} can be terminated; use shutdown for a machine")
         says = f"{'every' if process == 'all' else f'the {process}'} process of {name} is {state}"
@@ -237,11 +251,13 @@ class LoseSettings(_HalfDead):
 
     name = "lose-settings"
     doc = "remove all nftables rules, our routes, or the movable address from a machine; healing does nothing"
-    params: Mapping[str, str] = {"settings": "rules (the default), routes or address"}
+    params: Mapping[str, Parameter] = {
+        "settings": Word("rules (the default), routes or address", _REMOVALS, default="rules")
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        name = self._machine(cluster, targets, params)
-        settings = word(self.name, params, "settings", "rules", _REMOVALS)
+        name = self._machine(cluster, targets)
+        settings = checked(self.name, params, self.params)["settings"]
         says = f"another program removes the {settings} of {name}"
         return self._planned(cluster, (name,), says, stops_replica=False, settings=settings)
 

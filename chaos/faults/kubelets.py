@@ -15,7 +15,8 @@ from chaos.cluster.cluster import NAMESPACE, TestCluster, run_in_thread
 from chaos.cluster.kubelet_machine import KubeletMachine
 from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
 from chaos.faults.added_nodes import set_cordon, user_of
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, checked
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient
@@ -42,7 +43,7 @@ class KubeletFault(Fault):
     """The requirements that all faults of kubelets share."""
 
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         spec = cluster.driver.spec
@@ -58,7 +59,7 @@ class KubeletAdd(KubeletFault):
     doc = "two machines join with kubeadm, and the first runs a pod; healing removes them unless one has a volume"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         names, says = tuple(_HOSTS), f"{FIRST} and {_SECOND} join"
         return Injection(self.name, names, {}, (Undo(self.name, {}),), quorum_lost=False, says=says, excused=names)
 
@@ -108,7 +109,7 @@ class KubeletFailure(KubeletFault):
         self._what, self._begin, self._end = what, begin, end
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         undo, says = (Undo(self.name, {}),), f"{FIRST} is {self._what}"
         return Injection(self.name, (FIRST,), {}, undo, quorum_lost=False, says=says, excused=(FIRST,))
 

@@ -14,8 +14,9 @@ from typing import Any, Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.observe import view
 from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known, nodes_only
+from chaos.faults.fault import Fault, nodes_only
 from chaos.faults.machines import OnMachines, machines_of
+from chaos.parameters import Parameter, Whole, checked
 from chaos.workload.application import container, manifest, privileged_namespace, replicated
 from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
@@ -49,12 +50,12 @@ class _PodsOnMachines(OnMachines):
         """Return the kind, the name and the spec of each object for one node."""
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        given = checked(self.name, params, self.params)
         nodes_only(self.name, targets, cluster.seen.nodes)
         objects = [
             manifest(kind, f"{name}-{node}", spec, self._namespace)
             for node in targets
-            for kind, name, spec in self._objects(node, params)
+            for kind, name, spec in self._objects(node, given)
         ]
         says, undo = f"{self.says} on {', '.join(targets)}", (Undo(self.name, {}),)
         return Injection(self.name, tuple(targets), {"objects": objects}, undo, quorum_lost=False, says=says)
@@ -154,10 +155,12 @@ class Spin(_PodsOnMachines):
     name = "pods-spin"
     doc = "pods that request 10m of a processor compute without end"
     says = "pods keep the processors busy"
-    params: Mapping[str, str] = {"pods": f"pods on each machine, 10 by default and at most {_SPINNERS_MAX}"}
+    params: Mapping[str, Parameter] = {
+        "pods": Whole(f"pods on each machine, 10 by default and at most {_SPINNERS_MAX}", 1, _SPINNERS_MAX, default=10)
+    }
 
     def _objects(self, node: str, params: Mapping[str, JSON]) -> list[tuple[str, str, dict[str, Any]]]:
-        count = integer(self.name, params, "pods", 10, 1, _SPINNERS_MAX)
+        count = params["pods"]
         return [("Deployment", "spin", replicated(f"spin-{node}", count, _pod(node, _greedy(_SPIN))))]
 
 

@@ -13,7 +13,8 @@ from chaos.cluster.machine_cluster import MachineCluster, require_machines
 from chaos.cluster.machines import Machines
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
-from chaos.faults.fault import Fault, known, nodes_only, word
+from chaos.faults.fault import Fault, nodes_only
+from chaos.parameters import Parameter, Word, checked
 from controlplane.base.rand import Rand
 
 __all__ = ["FAULTS", "OnFleet", "OnMachines", "healthy_machine", "machines_of"]
@@ -27,7 +28,7 @@ def machines_of(cluster: TestCluster) -> MachineCluster:
 class OnMachines(Fault):
     """A fault that is possible only on test machines."""
 
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         return cluster.driver.refusal(Capability.MACHINE_FAULTS)
@@ -58,9 +59,9 @@ class _MachineAway(OnMachines):
     says: str
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        carrier = checked(self.name, params, self.params).get("carrier", "kept")
         nodes_only(self.name, targets, cluster.seen.nodes)
-        victims, carrier = tuple(targets), word(self.name, params, "carrier", "kept", ("kept", "lost"))
+        victims = tuple(targets)
         return Injection(
             self.name, victims, {"down": victims, "carrier": carrier}, (Undo(self.name, {"machines": victims}),),
             quorum_lost=quorum_lost(cluster.seen, victims), says=self.says.format(" and ".join(victims)),
@@ -118,7 +119,9 @@ class LinkDown(_MachineAway):
     name = "link-down"
     doc = "drop all frames from and to a machine, which keeps running"
     says = "the link of {} is down"
-    params: Mapping[str, str] = {"carrier": "kept (the default), or lost, which the machine's kernel notices"}
+    params: Mapping[str, Parameter] = {
+        "carrier": Word("kept (the default), or lost, which the machine's kernel notices", ("kept", "lost"))
+    }
 
     def _take_away(self, machines: Machines, injection: Injection) -> None:
         machines.link_down(*injection.victims, carrier=injection.args["carrier"] == "kept")

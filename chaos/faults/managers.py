@@ -23,7 +23,8 @@ from chaos.cluster.managers import appointment, manager_process
 from chaos.cluster.selectors import TargetError
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.disks import armed
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.local.procfs import catches, stat_of
@@ -40,12 +41,12 @@ class ManagerFault(Fault):
     instead."""
 
     target = "manager"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
     #: Start of the line for people; the names of the victims follow.
     says: str
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         processes: dict[str, JSON] = {}
         for name in targets:
             if name not in cluster.seen.replicas:

@@ -19,8 +19,9 @@ from chaos.cluster.driver import Capability
 from chaos.cluster.selectors import TargetError, quorum_lost
 from chaos.cluster.undo import JSON, DeviationError, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults.disks import until_dead
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
 from chaos.faults.process import start
+from chaos.parameters import Parameter, Text, checked
 from chaos.workload import fetch
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.processes.options import split_address
@@ -43,10 +44,10 @@ class MemberReplace(Fault):
     name = "member-replace"
     doc = "kill -9 of a replica, and destroy its disk; healing removes the member and adds it again as a learner"
     target = "follower"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         name = _one_replica(self.name, cluster, targets)
         undo = (Undo(self.name, {"replace": name, "old_id": cluster.seen.member_ids[name]}),)
         return Injection(
@@ -96,10 +97,10 @@ class MemberRemove(Fault):
     name = "member-remove"
     doc = "remove a member, whose replica then stops; healing adds it again as a learner"
     target = "follower"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         name = _one_replica(self.name, cluster, targets)
         undo = (Undo(self.name, {"replace": name, "old_id": cluster.seen.member_ids[name]}),)
         lost = quorum_lost(cluster.seen, [name])
@@ -124,10 +125,10 @@ class MemberAdd(Fault):
     name = "member-add"
     doc = "add a control-plane replica as a learner and promote it; healing removes it"
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if cluster.driver.spec.store:
             raise ConfigError(f"{self.name}: the state is in etcd, not in the replicas")
         _, replica = cluster.driver.spec.with_replica()
@@ -166,16 +167,18 @@ class RollingRestart(Fault):
     name = "rolling-restart"
     doc = "restart control-plane replicas (SIGTERM, the leader last) or agents (kill -9, pods keep running) one by one"
     target = "all-replicas"
-    params: Mapping[str, str] = {
-        "release": "release to run from then on, or `newest`; healing upgrades to this version. Needs this "
-        "project's git history"
+    params: Mapping[str, Parameter] = {
+        "release": Text(
+            "release to run from then on, or `newest`; healing upgrades to this version. Needs this "
+            "project's git history",
+            default="",
+        )
     }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        release = checked(self.name, params, self.params)["release"]
         if strange := [name for name in targets if name not in cluster.driver.names]:
             raise ConfigError(f"{self.name}: {', '.join(strange)}: must be a replica or a node; for pods, use rollout")
-        release = str(params.get("release", ""))
         if release:
             cluster.driver.require(Capability.OTHER_RELEASE, ImpossibleError, self.name)
         if release == "newest":
@@ -216,7 +219,7 @@ class MoveLeader(Fault):
     name = "move-leader"
     doc = "move leadership to another replica, as `qd leader move` does; there is nothing to heal"
     target = "leader"
-    params: Mapping[str, str] = {"to": "the new leader; by default the old one chooses"}
+    params: Mapping[str, Parameter] = {"to": Text("the new leader; by default the old one chooses", default="")}
 
     def missing(self, cluster: TestCluster) -> str | None:
         return (
@@ -226,8 +229,8 @@ class MoveLeader(Fault):
         )
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        name, to = _one_replica(self.name, cluster, targets), str(params.get("to", ""))
+        to = checked(self.name, params, self.params)["to"]
+        name = _one_replica(self.name, cluster, targets)
         if name != cluster.seen.leader:
             raise ConfigError(f"{self.name}: {name} is not the leader; {cluster.seen.leader or 'nobody'} is")
         if to and to not in cluster.seen.member_ids:

@@ -13,8 +13,9 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.disks import DiskFault, armed, until_dead
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
 from chaos.judge.claims import RECEIVED_AT_KILL, SNAPSHOT_AT_KILL
+from chaos.parameters import Parameter, checked
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client.etcd_client import Acknowledged
@@ -33,13 +34,13 @@ class SnapshotWrite(Fault):
     name = "snapshot-cut"
     doc = "make control-plane replicas write a snapshot and delete the log that it contains; there is nothing to heal"
     target = "all-replicas"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         return "the state is in etcd, which writes its own snapshots" if cluster.driver.spec.store else None
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         for name in targets:
             if name not in cluster.seen.replicas:
                 raise ConfigError(
@@ -60,10 +61,10 @@ class KillCutting(DiskFault):
 
     name = "kill-cutting"
     doc = "kill -9 of a control-plane replica while it writes a snapshot; stays down until healed"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         says = f"kill -9 {', '.join(targets)} during a snapshot"
         return self._planned(cluster, targets, {}, [{"name": name} for name in targets], says)
 
@@ -88,10 +89,10 @@ class KillReceiving(DiskFault):
     name = "kill-receiving"
     doc = "kill -9 of a replica, and again while it receives a snapshot after its restart; stays down until healed"
     target = "follower"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if len(targets) != 1:
             raise ConfigError(f"{self.name}: the target must be one replica, not {', '.join(targets)}")
         says = (

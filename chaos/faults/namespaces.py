@@ -16,8 +16,8 @@ from typing import Any, Final
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.commands import run_qd
 from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, known
-from controlplane.base.errors import ConfigError
+from chaos.faults.fault import Fault
+from chaos.parameters import NAME, Parameter, Text, checked
 from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
@@ -54,7 +54,9 @@ class RestoreNamespace(Fault):
     name = "restore-namespace"
     doc = "back up a namespace, delete it with its volumes, and restore it; only in the cluster of `qd chaos app`"
     target = ""
-    params: Mapping[str, str] = {"namespace": "name of the namespace"}
+    params: Mapping[str, Parameter] = {
+        "namespace": Text("name of the namespace", NAME, "the name of a namespace", is_required=True)
+    }
 
     def missing(self, cluster: TestCluster) -> str | None:
         if not (cluster.driver.root / DISPOSABLE).exists():
@@ -62,9 +64,7 @@ class RestoreNamespace(Fault):
         return None if shutil.which("restic") else NO_RESTIC
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        if not isinstance(namespace := params.get("namespace"), str) or not namespace:
-            raise ConfigError(f"{self.name}: namespace is {namespace!r}: must be the name of a namespace")
+        namespace = checked(self.name, params, self.params)["namespace"]
         says = f"back up the namespace {namespace}, delete it, and restore it"
         return Injection(self.name, (), {"namespace": namespace}, (), quorum_lost=False, says=says, excused=("*",))
 

@@ -19,18 +19,23 @@ from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.links import OUTSIDE, Link, Links, directed
 from chaos.cluster.selectors import ObservedCluster, majority_of, quorum_lost, reached, sample
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, known, number, word
+from chaos.faults.fault import Fault
+from chaos.parameters import Number, Parameter, Text, Word, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.qd.local_cluster import hints
 
 __all__ = ["FAULTS", "cut_off", "ring"]
 
-_DIRECTIONS: Final = ("both", "to", "from")
-_SHAPES: Final = ("split", "ring")
 _SIDES: Final = {
-    "others": "the other end of the links: all (the default), replicas, nodes, clients, or names such as r2,node-1",
-    "direction": "both (the default), to (from the targets to the others), from (from the others to the targets)",
+    "others": Text(
+        "the other end of the links: all (the default), replicas, nodes, clients, or names such as r2,node-1",
+        form="all, replicas, nodes, clients, or names",
+    ),
+    "direction": Word(
+        "both (the default), to (from the targets to the others), from (from the others to the targets)",
+        ("both", "to", "from"),
+    ),
 }
 
 
@@ -45,27 +50,22 @@ class _OnLinks(Fault):
 
     kind: str
     target = "leader"
-    #: Numeric parameters: name -> (default, lowest, highest).
-    figures: Mapping[str, tuple[float, float, float]] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         links = cluster.links
         return _no_links() if links is None else links.missing(self.kind)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        figures = {
-            name: number(self.name, params, name, default, low, high)
-            for name, (default, low, high) in self.figures.items()
-        }
-        links = self._links(cluster, targets, params, rand)
-        return self._injection(cluster, targets, links, figures, rand, self._says(targets, params, figures))
+        given = checked(self.name, params, self.params)
+        figures = {name: float(given[name]) for name, one in self.params.items() if isinstance(one, Number)}
+        links = self._links(cluster, targets, given, rand)
+        return self._injection(cluster, targets, links, figures, rand, self._says(targets, given, figures))
 
     def _links(
         self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand
     ) -> list[Link]:
         others = _others(self.name, cluster.seen, targets, params)
-        wanted = directed(targets, others, word(self.name, params, "direction", "both", _DIRECTIONS))
+        wanted = directed(targets, others, params.get("direction", "both"))
         found = [link for link in wanted if _must(cluster).exists(link)]
         if not found:
             raise ConfigError(
@@ -124,15 +124,17 @@ class Partition(_OnLinks):
     name = "partition"
     kind = "cut"
     doc = "cut all links between the targets and the others (split), or all except those between neighbours (ring)"
-    params: Mapping[str, str] = {
+    params: Mapping[str, Parameter] = {
         **_SIDES,
-        "shape": "split (the default), or ring: replicas reach only their neighbours",
+        "shape": Word(
+            "split (the default), or ring: replicas reach only their neighbours", ("split", "ring"), default="split"
+        ),
     }
 
     def _links(
         self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand
     ) -> list[Link]:
-        if word(self.name, params, "shape", "split", _SHAPES) == "split":
+        if params["shape"] == "split":
             return super()._links(cluster, targets, params, rand)
         for side in _SIDES:
             if side in params:
@@ -150,8 +152,10 @@ class Loss(_OnLinks):
 
     name = kind = "loss"
     doc = "drop a share of the packets"
-    params: Mapping[str, str] = {**_SIDES, "percent": "percentage of packets, 1 to 99, 20 by default"}
-    figures: Mapping[str, tuple[float, float, float]] = {"percent": (20, 1, 99)}
+    params: Mapping[str, Parameter] = {
+        **_SIDES,
+        "percent": Number("percentage of packets, 1 to 99, 20 by default", 1, 99, default=20),
+    }
 
 
 class Latency(_OnLinks):
@@ -159,12 +163,11 @@ class Latency(_OnLinks):
 
     name = kind = "latency"
     doc = "delay everything, with some jitter and in order"
-    params: Mapping[str, str] = {
+    params: Mapping[str, Parameter] = {
         **_SIDES,
-        "delay_ms": "milliseconds in each direction, 75 by default",
-        "jitter_ms": "random deviation from it, in milliseconds, 50 by default",
-    }  # fmt: skip
-    figures: Mapping[str, tuple[float, float, float]] = {"delay_ms": (75, 0, 60_000), "jitter_ms": (50, 0, 60_000)}
+        "delay_ms": Number("milliseconds in each direction, 75 by default", 0, 60_000, default=75),
+        "jitter_ms": Number("random deviation from it, in milliseconds, 50 by default", 0, 60_000, default=50),
+    }
 
 
 class Bandwidth(_OnLinks):
@@ -172,8 +175,10 @@ class Bandwidth(_OnLinks):
 
     name = kind = "bandwidth"
     doc = "limit the bandwidth of links"
-    params: Mapping[str, str] = {**_SIDES, "rate_kbit": "kilobits per second, 64 by default"}
-    figures: Mapping[str, tuple[float, float, float]] = {"rate_kbit": (64, 1, 10_000_000)}
+    params: Mapping[str, Parameter] = {
+        **_SIDES,
+        "rate_kbit": Number("kilobits per second, 64 by default", 1, 10_000_000, default=64),
+    }
 
     def _break(self, cluster: TestCluster, injection: Injection) -> None:
         links = [(source, target) for source, target in injection.args["links"]]
@@ -186,8 +191,7 @@ class SlowClose(_OnLinks):
 
     name = kind = "slow-close"
     doc = "delay the closing of connections, so that a peer that has gone still seems connected"
-    params: Mapping[str, str] = {**_SIDES, "delay_ms": "2000 by default"}
-    figures: Mapping[str, tuple[float, float, float]] = {"delay_ms": (2000, 1, 60_000)}
+    params: Mapping[str, Parameter] = {**_SIDES, "delay_ms": Number("2000 by default", 1, 60_000, default=2000)}
 
 
 class _Repeated(_OnLinks):
@@ -222,8 +226,10 @@ class Reset(_Repeated):
 
     name = kind = "reset"
     doc = "reset every TCP connection, once or repeatedly"
-    params: Mapping[str, str] = {**_SIDES, "every_ms": "time between resets; 0, the default: only once"}
-    figures: Mapping[str, tuple[float, float, float]] = {"every_ms": (0, 0, 60_000)}
+    params: Mapping[str, Parameter] = {
+        **_SIDES,
+        "every_ms": Number("time between resets; 0, the default: only once", 0, 60_000, default=0),
+    }
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         facts = await super().inject(cluster, injection)
@@ -244,10 +250,11 @@ class Flapping(_Repeated):
     name = "flapping"
     kind = "cut"
     doc = "cut links and restore them repeatedly, at times that the seed determines"
-    params: Mapping[str, str] = {
-        **_SIDES, "down_ms": "about, 300 by default", "up_ms": "about, 700 by default",
-    }  # fmt: skip
-    figures: Mapping[str, tuple[float, float, float]] = {"down_ms": (300, 10, 60_000), "up_ms": (700, 10, 60_000)}
+    params: Mapping[str, Parameter] = {
+        **_SIDES,
+        "down_ms": Number("about, 300 by default", 10, 60_000, default=300),
+        "up_ms": Number("about, 700 by default", 10, 60_000, default=700),
+    }
 
     def __init__(self) -> None:
         super().__init__()
@@ -328,8 +335,6 @@ def _with(seen: ObservedCluster, links: Sequence[Link]) -> ObservedCluster:
 
 def _others(fault: str, seen: ObservedCluster, targets: Sequence[str], params: Mapping[str, JSON]) -> list[str]:
     text = params.get("others", "all")
-    if not isinstance(text, str):
-        raise ConfigError(f"{fault}: others is {text!r}: must be all, replicas, nodes, clients, or names")
     groups: dict[str, Callable[[], Sequence[str]]] = {
         "all": lambda: (*seen.replicas, *seen.nodes),
         "replicas": lambda: seen.replicas,

@@ -15,10 +15,11 @@ from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, FaultError, ImpossibleError, Injection, Undo
 from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, list_messages, read_workload
 from chaos.faults.added_nodes import remove_unless_needed
-from chaos.faults.fault import Fault, integer, known, nodes_only, number
+from chaos.faults.fault import Fault, nodes_only
+from chaos.parameters import NAME, Number, Parameter, Text, Whole, checked
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
-from controlplane.client import ApiError, NotFoundError
+from controlplane.client import AlreadyExistsError, ApiError, InvalidError, NotFoundError
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.kube.objects import queue_key
@@ -43,7 +44,9 @@ _POLL_S: Final = 0.05
 #: Default name of the pod that ``pod-add`` creates.
 _BESIDE_POD: Final = "chaos-pair"
 _RESTARTED_AT: Final = "quarterdeck.dev/restarted-at"
-_WORKLOAD_PARAM: Final = {"workload": "NAMESPACE/KIND/NAME of a workload of the target; default: the first"}
+_WORKLOAD_PARAM: Final = {
+    "workload": Text("NAMESPACE/KIND/NAME of a workload of the target; default: the first", default="")
+}
 
 
 class Scale(Fault):
@@ -53,18 +56,23 @@ class Scale(Fault):
     pods_leave = "some"
     doc = "change the number of pods of the workload; healing restores it"
     target = ""
-    params: Mapping[str, str] = {
-        "replicas": "new number of pods", "times": "or a factor for the current number", **_WORKLOAD_PARAM,
-    }  # fmt: skip
+    params: Mapping[str, Parameter] = {
+        "replicas": Whole("new number of pods", 0, _PODS_MAX),
+        "times": Whole("or a factor for the current number", 1, 100, default=1),
+        **_WORKLOAD_PARAM,
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        given = checked(self.name, params, self.params)
         workload = _chosen(self.name, cluster, params)
         if workload.kind == "DaemonSet":
             raise ImpossibleError(f"{workload} cannot be scaled, because a DaemonSet has one pod on each node")
         now = cluster.seen.wanted_of.get(str(workload), cluster.seen.wanted)
-        times = integer(self.name, params, "times", 1, 1, 100)
-        wanted = integer(self.name, params, "replicas", max(1, now * times), 0, _PODS_MAX)
+        wanted = given.get("replicas", max(1, now * given["times"]))
+        if wanted > _PODS_MAX:
+            raise ConfigError(
+                f"{self.name}: times is {given['times']}: that gives {wanted} pods, of at most {_PODS_MAX}"
+            )
         # When the workload shrinks, some pods are deleted for a good reason, and it is not known which.
         excused = ("*",) if wanted < now else ()
         undo = (Undo(self.name, {"replicas": now, "workload": str(workload)}),)
@@ -72,14 +80,17 @@ class Scale(Fault):
         says = f"{_said(cluster, workload)} from {now} to {wanted} pods"
         return Injection(self.name, (), args, undo, quorum_lost=False, says=says, excused=excused)
 
-    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+    async def check(self, cluster: TestCluster, injection: Injection) -> None:
         workload = workload_in(injection.args)
         if not cluster.target.is_default and (scaler := await _autoscaler(cluster, workload)):
             raise ImpossibleError(
                 f"{workload} cannot be scaled, because the autoscaler {scaler} would reverse the change; "
                 "remove the autoscaler for this experiment"
             )
-        await _patch(cluster, workload, {"replicas": int(injection.args["replicas"])})
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        await self.check(cluster, injection)
+        await _patch(cluster, workload_in(injection.args), {"replicas": int(injection.args["replicas"])})
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -96,25 +107,31 @@ class Rollout(Fault):
     name = "rollout"
     doc = "replace every pod of the workload with a rolling update; returns when it is complete"
     target = ""
-    params: Mapping[str, str] = {
+    params: Mapping[str, Parameter] = {
         **_WORKLOAD_PARAM,
-        "within_s": f"time limit in seconds, {_ROLLOUT_TIMEOUT_S:g} by default",
+        "within_s": Number(
+            f"time limit in seconds, {_ROLLOUT_TIMEOUT_S:g} by default", 0, _WITHIN_MAX_S, default=_ROLLOUT_TIMEOUT_S
+        ),
     }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        given = checked(self.name, params, self.params)
         workload = _chosen(self.name, cluster, params)
-        within_s = number(self.name, params, "within_s", _ROLLOUT_TIMEOUT_S, 0, _WITHIN_MAX_S)
+        within_s = given["within_s"]
         args = {"stamp": rand.token(4).hex(), "workload": str(workload), "within_s": within_s}
         says = f"a rolling update of {_said(cluster, workload)}"
         return Injection(self.name, (), args, (), quorum_lost=False, says=says, excused=("*",))
 
+    async def check(self, cluster: TestCluster, injection: Injection) -> None:
+        workload = workload_in(injection.args)
+        if why := _never_rolls(await cluster.patiently(lambda: read_workload(cluster.client, workload))):
+            raise ImpossibleError(f"{workload} cannot be rolled out, because {why}")
+
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         began_s, within_s = cluster.clock.monotonic(), injection.args["within_s"]
+        await self.check(cluster, injection)
         workload = workload_in(injection.args)
         read = partial(read_workload, cluster.client, workload)
-        if why := _never_rolls(await cluster.patiently(read)):
-            raise ImpossibleError(f"{workload} cannot be rolled out, because {why}")
         # With the same seed, an earlier run has left the same stamp. The time makes the template differ.
         stamp = f"{injection.args['stamp']}-{cluster.clock.wall_ms()}"
         spec = {"template": {"metadata": {"annotations": {_RESTARTED_AT: stamp}}}}
@@ -138,15 +155,22 @@ class Drain(Fault):
     name = "drain"
     doc = "cordon a node and evict its pods; healing makes the node schedulable again"
     target = "busiest-node"
-    params: Mapping[str, str] = {"within_s": f"seconds in which budgets may refuse, {_DRAIN_TIMEOUT_S:g} by default"}
+    params: Mapping[str, Parameter] = {
+        "within_s": Number(
+            f"seconds in which budgets may refuse, {_DRAIN_TIMEOUT_S:g} by default",
+            0,
+            _WITHIN_MAX_S,
+            default=_DRAIN_TIMEOUT_S,
+        )
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        given = checked(self.name, params, self.params)
         nodes_only(self.name, targets, cluster.seen.nodes)
         undo = tuple(Undo(self.name, {"uncordon": name}) for name in targets)
         pods = sum(1 for pod in cluster.seen.pods if pod.node in targets and not pod.deleting)
         says = f"drain {', '.join(targets)} with {pods} pods"
-        args = {"within_s": number(self.name, params, "within_s", _DRAIN_TIMEOUT_S, 0, _WITHIN_MAX_S)}
+        args = {"within_s": given["within_s"]}
         return Injection(self.name, tuple(targets), args, undo, quorum_lost=False, says=says, excused=tuple(targets))
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -174,11 +198,10 @@ class NodeAdd(Fault):
     name = "node-add"
     doc = "start more nodes; healing removes them with their pods, but keeps a node with a volume"
     target = ""
-    params: Mapping[str, str] = {"count": "number of nodes, 1 by default"}
+    params: Mapping[str, Parameter] = {"count": Whole("number of nodes, 1 by default", 1, NODES_MAX, default=1)}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        count = integer(self.name, params, "count", 1, 1, NODES_MAX)
+        count = checked(self.name, params, self.params)["count"]
         spec, names = cluster.driver.spec, []
         for _ in range(count):
             spec, node = spec.with_node()
@@ -205,13 +228,18 @@ class PodAdd(Fault):
     pods_leave = "victims"
     doc = "add a pod like the workload's, with a second container; healing removes it"
     target = ""
-    params: Mapping[str, str] = {
-        "name": f"name of the pod, {_BESIDE_POD} by default; the second container is `beside`", **_WORKLOAD_PARAM,
-    }  # fmt: skip
+    params: Mapping[str, Parameter] = {
+        "name": Text(
+            f"name of the pod, {_BESIDE_POD} by default; the second container is `beside`",
+            NAME,
+            "the name of a pod",
+            default=_BESIDE_POD,
+        ),
+        **_WORKLOAD_PARAM,
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        name = str(params.get("name", _BESIDE_POD))
+        name = checked(self.name, params, self.params)["name"]
         workload = _chosen(self.name, cluster, params)
         if workload.kind != "Deployment":
             raise ImpossibleError(f"{self.name} needs a Deployment, but the workload is {workload}")
@@ -226,7 +254,10 @@ class PodAdd(Fault):
         pod.metadata.name, pod.metadata.namespace = injection.args["name"], workload.namespace
         pod.metadata.annotations[ADDED_TO] = str(workload)
         pod.spec.containers.add(name="beside", image=pod.spec.containers[0].image, command=["sleep", "86400"])
-        await cluster.client.create(pod)
+        try:
+            await cluster.client.create(pod)
+        except (AlreadyExistsError, InvalidError) as error:
+            raise ImpossibleError(f"{self.name} cannot create its pod: {error.message}; check its name") from error
         began_s = cluster.clock.monotonic()
         while not any(pod.name == injection.args["name"] for pod in cluster.pods.ready()):
             if cluster.clock.monotonic() - began_s > _POD_TIMEOUT_S:

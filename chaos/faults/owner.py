@@ -9,8 +9,9 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.machine_cluster import GUEST
 from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, known
+from chaos.faults.fault import Fault
 from chaos.faults.machines import OnFleet, healthy_machine, machines_of
+from chaos.parameters import checked
 from controlplane.base.files.directories import remove_tree
 from controlplane.base.rand import Rand
 from controlplane.kube.objects import node_serves
@@ -36,7 +37,7 @@ class MachineJoin(OnFleet):
     target = ""
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         undo = (Undo(self.name, {}),)
         return Injection(self.name, (GUEST,), {}, undo, quorum_lost=False, says=f"{GUEST} joins", excused=(GUEST,))
 
@@ -72,7 +73,7 @@ class SaveSnapshot(OnFleet):
     target = ""
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         return Injection(self.name, (), {}, (), quorum_lost=False, says="the owner saves a snapshot")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:

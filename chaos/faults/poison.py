@@ -22,7 +22,8 @@ from typing import Any, Final
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.selectors import pick, sample
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, Whole, checked
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.base.rand import Rand, SeededRand
@@ -146,17 +147,17 @@ class Poison(Fault):
     name = "poison"
     doc = "create objects that own each other in circles, huge definitions, and invalid values; healing removes them"
     target = ""
-    params: Mapping[str, str] = {
-        "objects": "number of objects that own each other, 60 by default",
-        "definitions": "number of huge definitions, 3 by default",
-        "values": "number of invalid values, 72 by default",
-    }  # fmt: skip
+    params: Mapping[str, Parameter] = {
+        "objects": Whole("number of objects that own each other, 60 by default", 3, 1000, default=60),
+        "definitions": Whole("number of huge definitions, 3 by default", 0, 20, default=3),
+        "values": Whole("number of invalid values, 72 by default", 0, 1000, default=72),
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        objects = integer(self.name, params, "objects", 60, 3, 1000)
-        definitions = integer(self.name, params, "definitions", 3, 0, 20)
-        count = integer(self.name, params, "values", 72, 0, 1000)
+        given = checked(self.name, params, self.params)
+        objects = given["objects"]
+        definitions = given["definitions"]
+        count = given["values"]
         token = f"chaos-poison-{rand.token(4).hex()}"
         args = {"token": token, "objects": objects, "definitions": definitions, "values": count}
         says = f"{objects} objects that own each other, {definitions} huge definitions, {count} invalid values"

@@ -21,7 +21,8 @@ from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.driver import Capability
 from chaos.cluster.selectors import TargetError, quorum_lost
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
-from chaos.faults.fault import Fault, known, nodes_only
+from chaos.faults.fault import Fault, nodes_only
+from chaos.parameters import Parameter, checked
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client.members_client import MembersClient
@@ -40,10 +41,10 @@ class Kill(Fault):
         "pod or one container"
     )
     target = "leader"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if split(targets)[1] and (why := cluster.driver.refusal(Capability.SIGNAL_PROCESSES)):
             raise ImpossibleError(why)
         # If an agent is down for longer than its node's deadline, the node counts as dead and its pods are started on
@@ -72,10 +73,10 @@ class Terminate(Fault):
     name = "stop"
     doc = "clean stop of a control-plane replica (hands over leadership) or an agent (ends its pods); down until healed"
     target = "leader"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         _no_pods(self.name, targets)
         nodes = tuple(name for name in targets if name in cluster.seen.nodes)
         return _injection(
@@ -96,10 +97,10 @@ class Pause(Fault):
     name = "pause"
     doc = "SIGSTOP of a control-plane replica, an agent, a pod or one container, until healed (SIGCONT)"
     target = "leader"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         active = _injection(self.name, cluster, targets, f"SIGSTOP {_names(cluster, targets)}", starts=False)
         # The undo step stores the process groups, because undoing may not be able to ask the API which pod had which.
         undo = tuple(Undo(self.name, {"continue": name, "groups": identified(cluster, name)}) for name in targets)
@@ -136,10 +137,10 @@ class NodeDeath(Fault):
     name = "node-death"
     doc = "kill -9 of an agent and all processes of its pods, like a failed machine; down until healed"
     target = "busiest-node"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         nodes_only(self.name, targets, cluster.seen.nodes)
         says = f"kill -9 {', '.join(targets)} with {_pods_on(cluster, targets)} pods"
         return _injection(self.name, cluster, targets, says, starts=True, excused=tuple(targets))
@@ -158,10 +159,10 @@ class ZoneLoss(Fault):
     name = "zone-loss"
     doc = "kill -9 of everything in a zone (a control-plane replica, agents, their pods) at once; down until healed"
     target = "zone"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         _no_pods(self.name, targets)
         nodes = tuple(name for name in targets if name in cluster.seen.nodes)
         says = f"kill -9 {_names(cluster, targets)} with {_pods_on(cluster, nodes)} pods"

@@ -22,7 +22,8 @@ from chaos.cluster.driver import Capability
 from chaos.cluster.local import running_pid
 from chaos.cluster.selectors import TargetError
 from chaos.cluster.undo import JSON, Injection, Undo
-from chaos.faults.fault import Fault, integer, known
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, Whole, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.local.procfs import stat_of
@@ -38,15 +39,16 @@ class CpuThrottle(Fault):
     name = "cpu-throttle"
     doc = "limit a control-plane replica or an agent to a percentage of one processor, until healed"
     target = "leader"
-    params: Mapping[str, str] = {"percent": "percentage of one processor, 1 to 90; 10 by default"}
+    params: Mapping[str, Parameter] = {
+        "percent": Whole("percentage of one processor, 1 to 90; 10 by default", 1, 90, default=10)
+    }
 
     def __init__(self) -> None:
         self._driving: dict[str, asyncio.Task[None]] = {}
         self._stops: dict[str, int] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        percent = integer(self.name, params, "percent", 10, 1, 90)
+        percent = checked(self.name, params, self.params)["percent"]
         for name in targets:
             if name not in cluster.driver.names:
                 raise ConfigError(f"{self.name}: no process {name!r}; there are: {', '.join(cluster.driver.names)}")
@@ -114,11 +116,14 @@ class MemoryPressure(Fault):
     name = "memory-pressure"
     doc = "use some MiB of the machine's memory, until healed"
     target = "cluster"
-    params: Mapping[str, str] = {"mib": "MiB of memory, 512 by default; never more than half of what is available"}
+    params: Mapping[str, Parameter] = {
+        "mib": Whole(
+            "MiB of memory, 512 by default; never more than half of what is available", 1, 1 << 20, default=512
+        )
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        mib = integer(self.name, params, "mib", 512, 1, 1 << 20)
+        mib = checked(self.name, params, self.params)["mib"]
         on = cluster.processes.plan_memory(targets, mib)
         token = f"memory-{rand.token(4).hex()}"
         undo = [Undo(self.name, {"token": token, "on": name}) for name in on] or [Undo(self.name, {"token": token})]

@@ -8,7 +8,8 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.proxies import ALL_PODS, FaultLease, caller_pods, why_no_orders
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
-from chaos.faults.fault import Fault, known, number
+from chaos.faults.fault import Fault
+from chaos.parameters import NAME, Number, Parameter, Text, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
@@ -17,8 +18,15 @@ from node.faults.orders import FaultOrder
 
 __all__ = ["FAULTS", "ServiceFault", "why_not_proxied"]
 
-_CALLER: Final = {"caller": "hit only this workload, as [[NAMESPACE/]KIND/]NAME; default: all callers"}
-_SERVICE: Final = {"service": "the Service, as [NAMESPACE/]NAME", **_CALLER}
+_CALLER: Final = {
+    "caller": Text("hit only this workload, as [[NAMESPACE/]KIND/]NAME; default: all callers", default="")
+}
+_SERVICE: Final = {
+    "service": Text(
+        "the Service, as [NAMESPACE/]NAME", f"({NAME}/)?{NAME}", "NAME or NAMESPACE/NAME", is_required=True
+    ),
+    **_CALLER,
+}
 
 
 def why_not_proxied(service: Service) -> str:
@@ -39,7 +47,7 @@ class ServiceFault(Fault):
 
     target = ""
 
-    def __init__(self, name: str, effect: str, doc: str, params: Mapping[str, str]) -> None:
+    def __init__(self, name: str, effect: str, doc: str, params: Mapping[str, Parameter]) -> None:
         self.name, self._effect, self.doc, self.params = name, effect, doc, params
         self._leases: dict[str, FaultLease] = {}
 
@@ -47,13 +55,11 @@ class ServiceFault(Fault):
         return why_no_orders(cluster.local)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        service, caller = str(params.get("service") or ""), self._caller(cluster, str(params.get("caller") or ""))
-        if "service" in self.params and (not all(service.split("/")) or service.count("/") > 1):
-            raise ConfigError(f"{self.name}: service is {service!r}: must be NAME or NAMESPACE/NAME")
+        given = checked(self.name, params, self.params)
+        service, caller = given.get("service", ""), self._caller(cluster, given["caller"])
         if service and "/" not in service:
             service = f"{cluster.target.workloads[0].namespace}/{service}"
-        delay_ms = number(self.name, params, "delay_ms", 500, 1, 600_000)
+        delay_ms = given.get("delay_ms", 500)
         args = {"id": cluster.rand.token(8).hex(), "service": service, "caller": caller, "delay_s": delay_ms / 1000}
         does = {"delay": f"answers {delay_ms:g} ms late", "silence": "is silent", "refusal": "refuses connections"}
         says = f"{service} {does[self._effect]}" if service else "DNS fails"
@@ -102,7 +108,12 @@ class ServiceFault(Fault):
 
 
 FAULTS: Final[tuple[Fault, ...]] = (
-    ServiceFault("service-delay", "delay", "delay the answers of a Service", {**_SERVICE, "delay_ms": "default: 500"}),
+    ServiceFault(
+        "service-delay",
+        "delay",
+        "delay the answers of a Service",
+        {**_SERVICE, "delay_ms": Number("default: 500", 1, 600_000, default=500)},
+    ),
     ServiceFault("service-silence", "silence", "hold back all data to and from a Service", _SERVICE),
     ServiceFault("service-refusal", "refusal", "reset the open and new connections to a Service", _SERVICE),
     ServiceFault("dns-failure", "dns", "let the name lookups of pods fail", _CALLER),

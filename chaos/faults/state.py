@@ -11,7 +11,8 @@ from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known
+from chaos.faults.fault import Fault
+from chaos.parameters import Parameter, Whole, checked
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.qd.local_cluster.etcd_restore import restore_store
@@ -27,11 +28,12 @@ class Compact(Fault):
     name = "compact"
     doc = "compact the history of the store, except the newest revisions"
     target = ""
-    params: Mapping[str, str] = {"keep": "number of revisions to keep, 1000 by default"}
+    params: Mapping[str, Parameter] = {
+        "keep": Whole("number of revisions to keep, 1000 by default", 0, 1_000_000, default=1000)
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
-        keep = integer(self.name, params, "keep", 1000, 0, 1_000_000)
+        keep = checked(self.name, params, self.params)["keep"]
         says = f"compact the history except {keep} revisions"
         return Injection(self.name, (), {"keep": keep}, (), quorum_lost=False, says=says)
 
@@ -53,7 +55,7 @@ class RestoreLive(Fault):
     name = "restore-live"
     doc = "restore the saved snapshot into the running cluster; all later writes are lost"
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def missing(self, cluster: TestCluster) -> str | None:
         return (
@@ -61,7 +63,7 @@ class RestoreLive(Fault):
         )
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if cluster.snapshot is None:
             raise ConfigError(f"{self.name}: take a snapshot first (the action snapshot_save)")
         says = "restore the snapshot into the running cluster"
@@ -83,10 +85,10 @@ class LoseControlPlane(Fault):
     name = "lose-control-plane"
     doc = "kill -9 of every replica (and member of an etcd store), and destroy all data; healing restores a snapshot"
     target = "all-replicas"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, Parameter] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
-        known(self.name, params, self.params)
+        checked(self.name, params, self.params)
         if set(targets) != set(cluster.seen.replicas):
             raise ConfigError(f"{self.name}: the target must be all control-plane replicas")
         if cluster.snapshot is None:

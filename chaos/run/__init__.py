@@ -9,6 +9,8 @@ trial. ``actions`` and ``probes`` are what experiments may call. ``observers`` w
 plays random faults for hours, and ``describe`` explains experiments without playing them. ``machines`` sets up
 the test machines of an experiment, and has their probes. ``retarget`` adapts an experiment to a user's application.
 
+``obstacles`` finds what makes an experiment impossible before any fault, and ``dry_run`` plans a trial without effect.
+
 ``search`` plays generated experiments on test machines, with the ``fleet_probes``.
 
 ``autoscaling`` sets the request rate of the autoscaled application, and waits for the cluster to follow it.

@@ -20,12 +20,14 @@ from chaos.experiment.schedule import FaultChoice, FaultSchedule, ScheduledFault
 from chaos.faults import REGISTRY
 from chaos.faults import missing as missing_here
 from chaos.faults.state import restore
+from chaos.parameters import Number, Parameter, Word
 from chaos.run.alert_probes import prometheus_restart
 from chaos.run.autoscaling import request_rate
 from chaos.run.overload import delete_noisy_account
 from chaos.run.probes import PROBES, store_leader
 from chaos.run.steady_state import SteadyState
-from chaos.run.trial import BlastRadiusError, Trial, catalogue_of
+from chaos.run.trial import BlastRadiusError, Trial, fault_arguments
+from chaos.workload.demand import RATE_MAX
 from controlplane.base.rand import SeededRand
 from controlplane.client import EtcdClient
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
@@ -48,12 +50,12 @@ _CAUGHT_UP_TIMEOUT_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """An action that experiments can call. ``params`` describes each argument. ``do`` is called with a trial and these
+    """An action that experiments can call. ``params`` declares each argument. ``do`` is called with a trial and these
     arguments."""
 
     doc: str
     do: Callable[..., Awaitable[JSON]]
-    params: Mapping[str, str]
+    params: Mapping[str, Parameter]
 
 
 async def _heal(trial: Trial, fault: str = "") -> JSON:
@@ -175,9 +177,10 @@ def _lasting(kvs: Sequence[kv_pb2.KeyValue]) -> list[kv_pb2.KeyValue]:
     return [kv for kv in kvs if not kv.lease]
 
 
+_ONLY: Final = {"fault": Word("only faults with this name", REGISTRY, default="")}
 ACTIONS: Final[Mapping[str, Action]] = {
-    "heal": Action("undo what this trial has injected", _heal, {"fault": "only faults with this name"}),
-    "recover": Action("heal, and wait for the steady state", _recover, {"fault": "only faults with this name"}),
+    "heal": Action("undo what this trial has injected", _heal, _ONLY),
+    "recover": Action("heal, and wait for the steady state", _recover, _ONLY),
     "store_leader_kill": Action(
         "kill -9 of the leader of the etcd cluster that holds the state", _store_leader_kill, {}
     ),
@@ -186,17 +189,17 @@ ACTIONS: Final[Mapping[str, Action]] = {
         "inject random faults, chosen by a seed, one after the other and in parallel",
         _random_faults,
         {
-            "duration_s": "time in which new faults start, in seconds",
-            "every_s": "seconds between faults, or [shortest, longest]",
-            "at_most": "maximum number of active faults",
-            "faults": "a list of {fault, target, mode, value, params, for_s, weight, optional}",
+            "duration_s": Parameter("time in which new faults start, in seconds"),
+            "every_s": Parameter("seconds between faults, or [shortest, longest]"),
+            "at_most": Parameter("maximum number of active faults"),
+            "faults": Parameter("a list of {fault, target, mode, value, params, for_s, weight, optional}"),
         },
     ),
     "delete_noisy_account": Action("delete the service account of a flood during the flood", delete_noisy_account, {}),
     "request_rate": Action(
         "send requests to the application of autoscaled_app; needs the workload `demand`",
         request_rate,
-        {"per_s": "requests per second, at most 200; 0 ends them"},
+        {"per_s": Number(f"requests per second, at most {RATE_MAX:g}; 0 ends them", 0, RATE_MAX)},
     ),
     "prometheus_restart": Action("with --prometheus, restart it without data and targets", prometheus_restart, {}),
     "restore": Action("restore the lost control plane from the saved snapshot", _restore, {}),
@@ -205,9 +208,11 @@ ACTIONS: Final[Mapping[str, Action]] = {
 
 def catalogue() -> Catalogue:
     """Return everything that an experiment may name."""
-    return catalogue_of(
-        {name: action.params for name, action in ACTIONS.items()},
-        {name: probe.params for name, probe in PROBES.items()},
+    return Catalogue(
+        actions=fault_arguments() | {name: action.params for name, action in ACTIONS.items()},
+        probes={name: probe.params for name, probe in PROBES.items()},
+        faults={name: fault.target for name, fault in REGISTRY.items()},
+        answers={name: probe.answer for name, probe in PROBES.items()},
     )
 
 
@@ -268,11 +273,9 @@ async def _play(trial: Trial, drawn: ScheduledFault, seed: int) -> bool:
     """Inject one fault and undo it after its duration. Return False if it was skipped, because it would cost the quorum
     or has no target now."""
     choice = drawn.choice
-    arguments = {"target": choice.target, "mode": choice.mode, "value": choice.value, **choice.params}
     rand = trial_rand(seed, f"{trial.experiment}/schedule/{drawn.number}", trial.n)
-    given = {name: value for name, value in arguments.items() if value} | {"for_s": drawn.for_s}
     try:
-        active = await trial.inject(choice.fault, given, rand, is_random=True)
+        active = await trial.inject(choice.fault, drawn.arguments, rand, is_random=True)
     except (BlastRadiusError, TargetError) as error:
         trial.cluster.say(f"skipped: {choice.fault}: {error}")
         trial.observed["faults_left_out"] = int(trial.observed.get("faults_left_out", 0)) + 1

@@ -12,10 +12,9 @@ from typing import Final
 
 from chaos.cluster.undo import JSON, ImpossibleError
 from chaos.faults.autoscaling import app_address, reload_plan
-from chaos.faults.fault import number
 from chaos.judge.autoscaling import HOLD_S, LATENCY_S
 from chaos.run.trial import Trial
-from chaos.workload.demand import RATE_MAX, Demand
+from chaos.workload.demand import Demand
 
 __all__ = ["first_size_again", "latency_recovers", "pods_wait_for_nodes", "request_rate"]
 
@@ -24,7 +23,6 @@ _POLL_S: Final = 0.1
 
 async def request_rate(trial: Trial, per_s: float = 0) -> JSON:
     """Set the rate. With 0, wait for the outstanding answers."""
-    per_s = number("request_rate", {"per_s": per_s}, "per_s", 0, 0, RATE_MAX)
     if per_s:
         demand, address = _demand(trial), await app_address(trial.cluster)
         trial.cluster.say(f"{per_s:g} requests per second")

@@ -1,28 +1,21 @@
-"""Describes experiments and faults for people: the steps of an experiment, the faults that are possible on this
-cluster, and what an experiment would do now."""
+"""Describes experiments and faults for people: the steps of an experiment, and the faults that are possible on this
+cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.driver import ClusterDriver
-from chaos.cluster.target import DEFAULT_TARGET, Target
-from chaos.cluster.undo import ImpossibleError, Injection
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
-from chaos.experiment.schedule import FaultChoice, draw
+from chaos.experiment.schedule import FaultChoice
 from chaos.faults import REGISTRY
 from chaos.faults import missing as missing_here
-from chaos.run.actions import possible_choices, trial_rand
-from chaos.run.observers import ReplicaObserver
-from chaos.run.trial import Trial
-from controlplane.base.errors import ConfigError
 from controlplane.qd.cli_common.tables import table
 
-__all__ = ["FaultHere", "describe_experiment", "dry_run", "faults_as_table", "faults_here"]
+__all__ = ["FaultHere", "describe_experiment", "faults_as_table", "faults_here"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,59 +106,3 @@ def faults_as_table(faults: Sequence[FaultHere]) -> str:
     """Return a table with one line for each fault."""
     rows = [[f.name, f.aimed_at or "-", f.missing or ("?" if f.possible is None else "yes"), f.what] for f in faults]
     return table(["FAULT", "AIMED AT", "POSSIBLE HERE", "DESCRIPTION"], rows)
-
-
-async def dry_run(driver: ClusterDriver, experiment: Experiment, seed: int, target: Target = DEFAULT_TARGET) -> str:
-    """Describe what the first trial would do, with the victims that it would choose in the current state of the
-    cluster.
-
-    Raises:
-        ConfigError: a target matches nothing now.
-    """
-    lines = [f"{experiment.name}: {experiment.title}"]
-    async with (
-        TestCluster.open(driver, say=lambda _: None, target=target) as cluster,
-        ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
-    ):
-        cluster.snapshot = Path("the snapshot saved before")
-        wanted = await cluster.count_wanted()
-        trial = Trial(
-            cluster=cluster, lookout=lookout, experiment=experiment.name, n=1, wanted=wanted, by="dry-run",
-            rand=trial_rand(seed, experiment.name, 1), allow_quorum_loss=experiment.settings.allow_quorum_loss,
-        )  # fmt: skip
-        for activity in experiment.method:
-            name = activity.func.replace("_", "-")
-            if name not in REGISTRY:
-                lines.append(f"  {activity.kind}  {activity.name}")
-                continue
-            lines += await _planned(trial, name, activity.arguments, activity.name)
-        if experiment.schedule is not None:
-            missing = [name for name, fault in REGISTRY.items() if missing_here(cluster, fault) is not None]
-            choices, left_out = possible_choices(missing, experiment.schedule.faults)
-            if left_out:
-                lines.append(f"  skipped, because they are not possible here: {', '.join(left_out)}")
-            source = trial_rand(seed, f"{experiment.name}/schedule", 1)
-            for drawn in draw(experiment.schedule, choices, source):
-                choice = drawn.choice
-                arguments = {"target": choice.target, "mode": choice.mode, "value": choice.value, **choice.params}
-                heading = f"at {drawn.at_s:.2f} s for {drawn.for_s:.2f} s"
-                rand = trial_rand(seed, f"{experiment.name}/schedule/{drawn.number}", 1)
-                lines += await _planned(trial, choice.fault, {k: v for k, v in arguments.items() if v}, heading, rand)
-    return "\n".join(lines)
-
-
-async def _planned(trial: Trial, name: str, arguments: Mapping[str, Any], heading: str, rand: Any = None) -> list[str]:
-    try:
-        injection: Injection = await trial.plan(name, arguments, rand)
-    except ImpossibleError as error:
-        return [f"  fault   {heading}: impossible: {error}"]
-    except ConfigError as error:
-        return [f"  fault   {heading}: not possible now: {error}"]
-    lines = [f"  fault   {heading}: {injection.says}"]
-    if injection.quorum_lost:
-        allowed = "which this experiment allows" if trial.allow_quorum_loss else "so it would be refused"
-        lines.append(f"          costs the majority, {allowed}")
-    for undo in injection.undo:
-        said = ", ".join(f"{key} {value}" for key, value in undo.args.items())
-        lines.append(f"          undone by: {undo.fault}: {said}")
-    return lines

@@ -18,14 +18,14 @@ from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from chaos.cluster.cluster import TestCluster
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
-from chaos.faults import REGISTRY, missing
+from chaos.faults import REGISTRY
 from chaos.faults.services import ServiceFault
 from chaos.judge.budgets import TrialBudgets
 from chaos.run.actions import ACTIONS, play_schedule
 from chaos.run.alert_probes import alerts_end
+from chaos.run.obstacles import obstacles
 from chaos.run.overload import observing_strain
 from chaos.run.probes import PROBES, states_of
 from chaos.run.providers import abridged, ask, described, is_tolerated
@@ -37,7 +37,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.base.event_loop.cancellation import keep_cancellation
 from controlplane.local.processes import ProcessError
 
-__all__ = ["TrialLog", "missing_setup", "play_trial"]
+__all__ = ["TrialLog", "play_trial"]
 
 _EXPECTED: Final = (StatusError, ProcessError, NotSteadyError, DeviationError)
 
@@ -72,16 +72,6 @@ async def play_trial(trial: Trial, experiment: Experiment, steady_state: SteadyS
     return await _Play(trial, experiment, steady_state, seed).play()
 
 
-def missing_setup(cluster: TestCluster, experiment: Experiment) -> str:
-    """Return why a required fault is impossible on this cluster, or an empty string."""
-    names = [activity.func.replace("_", "-") for activity in (*experiment.method, *experiment.rollbacks)]
-    names += [one.fault for one in experiment.schedule.faults if not one.optional] if experiment.schedule else []
-    for name in names:
-        if name in REGISTRY and (why := missing(cluster, REGISTRY[name])):
-            return f"{name} is not possible here: {why}"
-    return ""
-
-
 def _miss(played: ActivityResult) -> str:
     probe = played.activity
     expected = "" if probe.tolerance_call else f", but expected {probe.tolerance!r}"
@@ -113,6 +103,7 @@ class _Play:
             **({"urls": list(urls.names.values())} if urls is not None else {}),
             **({"app": dict(settings.app)} if settings.app else {}),
             **({"monitoring": trial.monitor.settings(settings.alerts)} if trial.monitor is not None else {}),
+            **({"alerts_unjudged": True} if settings.alerts and trial.monitor is None else {}),
         )  # fmt: skip
         trial.census = PodCensus(trial.cluster)
         try:
@@ -132,7 +123,7 @@ class _Play:
     async def _may_begin(self) -> bool:
         """Check the set-up, the safeguards and the steady state."""
         experiment = self._experiment
-        if why := missing_setup(self._trial.cluster, experiment):
+        if why := next(obstacles(self._trial.cluster, experiment), ""):
             self._impossible(why)
         else:
             await self._marking_errors(self._check_services(), "the set-up")
@@ -175,7 +166,10 @@ class _Play:
         """Judge a bad answer during the faults. The budget ``steady_gap_s`` replaces that, unless the probe stops."""
         probe = played.activity
         is_safeguard = probe in self._experiment.safeguards
-        if is_safeguard or self._strategies.fail_fast:
+        if played.is_impossible and not is_safeguard:
+            self._stop.set()
+            self._impossible(_miss(played))
+        elif is_safeguard or self._strategies.fail_fast:
             if not self._stop.is_set():
                 self._log.stopped_by = probe
                 self._stop.set()
@@ -219,10 +213,13 @@ class _Play:
         log.clear()
         for probe in probes:
             await self._paused(probe, log, is_check=True)
-        if misses := [_miss(played) for played in log if not played.tolerated]:
+        for played in log:
+            if played.is_impossible:
+                self._impossible(_miss(played))
+        if misses := [_miss(played) for played in log if not (played.tolerated or played.is_impossible)]:
             self._log.deviations += misses
             self._trial.mark("deviated", what=what, when=when, text="; ".join(misses))
-        return not misses
+        return all(played.tolerated for played in log)
 
     async def _method(self, judging: SteadyStateWatch) -> None:
         experiment, trial = self._experiment, self._trial
@@ -286,6 +283,7 @@ class _Play:
                 played.tolerated = await is_tolerated(self._trial, activity, answer)
         except QuarterdeckError as error:
             played.status, played.error = "failed", str(error)
+            played.is_impossible = isinstance(error, ImpossibleError)
             if not is_check or isinstance(error, LoadError):
                 raise
         except BaseException as error:

@@ -17,11 +17,12 @@ from typing import Final
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster
 from chaos.cluster.driver import Capability
 from chaos.cluster.machine_cluster import require_machines
-from chaos.cluster.undo import JSON, DeviationError
+from chaos.cluster.undo import JSON, DeviationError, ImpossibleError
 from chaos.experiment.file import CHECK_PASSES
 from chaos.experiment.tolerance import within
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
+from chaos.parameters import WAIT_S_MAX, Number, Parameter, Structure, Text, Whole
 from chaos.run.alert_probes import alerts_end, alerts_fire
 from chaos.run.app_probes import check_passes, urls_answer
 from chaos.run.autoscaling import first_size_again, latency_recovers, pods_wait_for_nodes
@@ -57,7 +58,8 @@ __all__ = [
     "workload_address",
 ]
 
-_WITHIN: Final = {"within_s": "time limit in seconds"}
+_PODS_MAX: Final = 100_000
+_WITHIN: Final = {"within_s": Number("time limit in seconds", 0, WAIT_S_MAX)}
 #: Keys that probes write. While faults are active, the steady state is checked with a separate key, because two probes
 #: that run at the same time must not read each other's values.
 PROBE_KEYS: Final = (b"/chaos/probe", b"/chaos/probe-during")
@@ -71,12 +73,13 @@ _KUBELET_POLL_S: Final = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A probe that experiments can call. ``params`` describes each argument. ``ask`` is called with a trial and these
-    arguments."""
+    """A probe that experiments can call. ``params`` declares each argument. ``ask`` is called with a trial and these
+    arguments, and returns a value of the type ``answer``."""
 
     doc: str
     ask: Callable[..., Awaitable[JSON]]
-    params: Mapping[str, str]
+    params: Mapping[str, Parameter]
+    answer: type = bool
 
 
 async def node_ready(client: ApiClient, name: str) -> bool:
@@ -284,6 +287,8 @@ async def _new_leader(trial: Trial, within_s: float = 10.0) -> bool:
 
 
 async def _new_store_leader(trial: Trial, within_s: float = 10.0) -> bool:
+    if "term_before" not in trial.observed:
+        raise ImpossibleError("new_store_leader needs the action store_leader_kill before it")
     before, term_before = trial.observed["leader_before"], trial.observed["term_before"]
     found: tuple[str | None, int] = (None, 0)
 
@@ -420,10 +425,10 @@ async def _no_write_acknowledged(trial: Trial) -> bool:
 
 PROBES: Final[Mapping[str, Probe]] = {
     "leader_known": Probe("whether a majority has a leader", _leader_known, {}),
-    "replicas_serving": Probe("number of control-plane replicas that serve", _replicas_serving, {}),
+    "replicas_serving": Probe("number of control-plane replicas that serve", _replicas_serving, {}, int),
     "all_replicas_serve": Probe("whether every control-plane replica serves", _all_replicas_serve, {}),
     "nodes_ready": Probe("whether every node is Ready", _nodes_ready, {}),
-    "pods_ready_now": Probe("number of Ready pods of the workload", _pods_ready_now, {}),
+    "pods_ready_now": Probe("number of Ready pods of the workload", _pods_ready_now, {}, int),
     "all_pods_ready": Probe("whether as many pods are Ready as at the beginning", _all_pods_ready, {}),
     "service_answers": Probe("whether the target's Service or URLs answer, with one retry", _service_answers, {}),
     "write_acknowledged": Probe("whether a write is acknowledged and read back", _write_acknowledged, {}),
@@ -431,7 +436,10 @@ PROBES: Final[Mapping[str, Probe]] = {
     "states_agree": Probe("whether all replicas have the same state hash at the same revision", _states_agree, {}),
     "promql": Probe(
         "value of a PromQL query; fails unless that is exactly one finite number without warnings", promql,
-        {"url": "address of Prometheus", "query": "an instant query", "timeout_s": "time limit, 10 by default"},
+        {"url": Text("address of Prometheus", is_required=True),
+         "query": Text("an instant query", is_required=True),
+         "timeout_s": Number("time limit, 10 by default", 0.001, WAIT_S_MAX)},
+        float,
     ),
     "alerts_fire": Probe("with --prometheus, wait until the experiment's alerts have fired", alerts_fire, _WITHIN),
     "alerts_end": Probe("with --prometheus, wait until the alerts of the faults have ended", alerts_end, _WITHIN),
@@ -444,12 +452,13 @@ PROBES: Final[Mapping[str, Probe]] = {
     ),
     "pods_ready": Probe(
         "wait for this number of pods; measures scaled_s", _pods_ready,
-        {"count": "how many", "times": "or a factor for the number at the beginning", **_WITHIN},
+        {"count": Whole("how many", 0, _PODS_MAX),
+         "times": Whole("or a factor for the number at the beginning", 1, 100), **_WITHIN},
     ),
     "new_nodes_ready": Probe("wait for nodes that joined", _new_nodes_ready, _WITHIN),
     "kubelet_pod_replaced": Probe(
         "wait until the pod of a silent kubelet is replaced; measures replaced_s", _kubelet_pod_replaced,
-        {"not_before_s": "seconds for which the node must stay Ready", **_WITHIN},
+        {"not_before_s": Number("seconds for which the node must stay Ready", 0, WAIT_S_MAX), **_WITHIN},
     ),
     "kubelet_pod_moved": Probe("wait until the pod of kubelet-add has moved", _kubelet_pod_moved, _WITHIN),
     "bound_by_next_manager": Probe(
@@ -458,7 +467,7 @@ PROBES: Final[Mapping[str, Probe]] = {
     ),
     "controllers_work": Probe(
         "wait until all pods of the scaled workload have a node; measures controllers_s", controllers_work,
-        {"times": "number of pods, as a factor for the number at the beginning", **_WITHIN},
+        {"times": Whole("number of pods, as a factor for the number at the beginning", 1, 100), **_WITHIN},
     ),
     "one_manager_works": Probe("wait until only the appointed manager works", one_manager_works, _WITHIN),
     "containers_started_again": Probe(
@@ -472,7 +481,8 @@ PROBES: Final[Mapping[str, Probe]] = {
     "pods_wait_for_nodes": Probe("wait until a pod of autoscaled_app fits on no node", pods_wait_for_nodes, _WITHIN),
     "latency_recovers": Probe(
         "wait until autoscaled_app has answered quickly for some seconds", latency_recovers,
-        {**_WITHIN, "latency_s": "longest time of a quick answer, 1 by default"},
+        {**_WITHIN,
+         "latency_s": Number("longest time of a quick answer, 1 by default", 0.001, WAIT_S_MAX)},
     ),
     "first_size_again": Probe("wait until the added pods and nodes are gone", first_size_again, _WITHIN),
     "writes_go_on": Probe("wait for an acknowledged write", _writes_go_on, _WITHIN),
@@ -481,18 +491,23 @@ PROBES: Final[Mapping[str, Probe]] = {
     "one_address_holder": Probe(
         "wait until exactly one machine has the address; measures address_settled_s", one_address_holder, _WITHIN
     ),
-    "status_problems": Probe("the problems in `qd status` on a test machine; for diagnosed_s", status_problems, {}),
+    "status_problems": Probe(
+        "the problems in `qd status` on a test machine; for diagnosed_s", status_problems, {}, list
+    ),
     "fleet_whole": Probe("undo all faults, wait until `qd status` is clean, and count the rows", fleet_whole, _WITHIN),
     "pods_replaced": Probe(
         "wait until the replacements of the victims' pods are Ready or fit on no node", pods_replaced,
-        {**_WITHIN, "at_least_s": "shortest time from the fault until the probe returns"},
+        {**_WITHIN,
+         "at_least_s": Number("shortest time from the fault until the probe returns", 0, WAIT_S_MAX)},
     ),
     "urls_answer": Probe("wait until every URL of the target answers", urls_answer, _WITHIN),
     CHECK_PASSES: Probe(
         "repeat a shell command until it exits with 0; needs --allow-commands", check_passes,
-        {"command": "the command", **_WITHIN, "timeout_s": "time limit of each run", "environment": "more variables",
-         "again": "number of further runs that must pass too",
-         "settle_s": "check again after this time, and judge only that result",
-         "watch_s": "check once more after this further time"},
+        {"command": Text("the command", is_required=True), **_WITHIN,
+         "timeout_s": Number("time limit of each run", 0.001, WAIT_S_MAX),
+         "environment": Structure("more variables", dict),
+         "again": Whole("number of further runs that must pass too", 0, 1000),
+         "settle_s": Number("check again after this time, and judge only that result", 0, WAIT_S_MAX),
+         "watch_s": Number("check once more after this further time", 0, WAIT_S_MAX)},
     ),
 }  # fmt: skip

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 
-from chaos.cluster.undo import DeviationError
+from chaos.cluster.undo import DeviationError, ImpossibleError
 from chaos.experiment.providers import HttpCall
 from chaos.judge.urls import shown_url
 from chaos.run.http_provider import send
@@ -20,11 +20,14 @@ async def promql(trial: Trial, url: str, query: str, timeout_s: float = 10.0) ->
     Raises:
         DeviationError: the result is not exactly one finite number, or has warnings. Missing data must never satisfy a
             tolerance.
+        ImpossibleError: the query is invalid.
     """
     server, endpoint = f"Prometheus at {shown_url(url)}", f"{url.rstrip('/')}/api/v1/query"
     answer = await send(trial, HttpCall(server, endpoint, "GET", {}, {"query": query}, (timeout_s, timeout_s), True, 0))
     try:
         body = json.loads(answer["body"]) if isinstance(answer["body"], str) else answer["body"]
+        if body["status"] != "success" and body.get("errorType") == "bad_data":
+            raise ImpossibleError(f"{server} refused the query: {body['error']!r:.300}")
         if body["status"] != "success":
             raise DeviationError(f"{server} refused the query: {body['error']!r:.300}")
         if body.get("warnings"):  # Thanos reports unreachable stores only in this way

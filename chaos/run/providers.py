@@ -4,13 +4,14 @@ they cannot block the load."""
 from __future__ import annotations
 
 import json
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from chaos.cluster.undo import JSON, DeviationError
+from chaos.cluster.undo import JSON, DeviationError, ImpossibleError
 from chaos.experiment.file import Activity
 from chaos.experiment.providers import HttpCall, ProcessCall, PythonCall
 from chaos.experiment.tolerance import within
@@ -31,6 +32,7 @@ async def ask(trial: Trial, activity: Activity) -> Any:
     Raises:
         DeviationError: a request got no answer, a command did not end in time, or a function raised an exception.
         FaultError: a command cannot be started.
+        ImpossibleError: a function does not exist, or does not take its arguments.
     """
     call = activity.call
     if call is None:
@@ -102,6 +104,8 @@ async def _call_function(trial: Trial, call: PythonCall) -> JSON:
         ended = await run_command(words, call.timeout_s, trial.cluster.driver.environment())
         if ended.status or not result.exists():
             last = ended.stderr.strip().rpartition("\n")[2][:_KEPT_CHARACTERS]
+            if ended.status == os.EX_CONFIG:
+                raise ImpossibleError(f"{call.module}.{call.func} cannot be called: {last}")
             raise DeviationError(
                 f"{call.module}.{call.func} failed: {last or f'its process exited with {ended.status}'}"
             )

@@ -14,8 +14,9 @@ from chaos.cluster.target import Target
 from chaos.cluster.undo import JSON
 from chaos.experiment.file import Activity, Experiment
 from chaos.faults import REGISTRY
+from controlplane.base.errors import ConfigError
 
-__all__ = ["retargeted", "unused_budgets"]
+__all__ = ["check_budgets", "retargeted", "unused_budgets"]
 
 _GRACEFUL: Final = frozenset({"drain", "rollout", "scale"})
 #: Selectors that name no node and no pod.
@@ -32,6 +33,7 @@ _LOADS_OF: Final = {
     "write_": ("kv", "txn"), "read_": ("kv", "txn"), "operations_": ("kv", "txn", "lease", "lock"),
     "leases_": ("lease", "lock"), "requests_": ("http",), "urls_": ("urls",), "api_": ("api", "dns"),
     "demand_": ("demand",), "served_": ("fleet",), "diagnosed_": ("fleet",),
+    "detection_": ("plain",), "freshness_": ("plain",),
 }  # fmt: skip
 
 
@@ -63,6 +65,19 @@ def unused_budgets(experiment: Experiment, target: Target) -> list[str]:
         for start, loads in _LOADS_OF.items()
         if limit is not None and name.startswith(start) and parts.isdisjoint(loads)
     ]
+
+
+def check_budgets(experiment: Experiment, target: Target) -> None:
+    """Raise ConfigError for a budget that the run would not check. Only the requests to a target without URLs are
+    exempt, because the included experiments must run on it."""
+    unused = unused_budgets(experiment, target)
+    if "http" in experiment.settings.workload:
+        unused = [text for text in unused if not text.startswith("requests_")]
+    if unused:
+        raise ConfigError(
+            f"{experiment.name}: nothing would check these budgets: {', '.join(unused)}; add the load to the setting "
+            "`workload`, or remove the budget"
+        )
 
 
 def _url_budgets(experiment: Experiment, target: Target) -> dict[str, JSON]:

@@ -41,7 +41,8 @@ from chaos.run.display import Display, FrameSource
 from chaos.run.journal import journal
 from chaos.run.monitoring import Monitor, Monitoring, monitored
 from chaos.run.observers import NodeObserver, ReplicaObserver
-from chaos.run.play import TrialLog, missing_setup, play_trial
+from chaos.run.obstacles import obstacles
+from chaos.run.play import TrialLog, play_trial
 from chaos.run.probes import PROBE_KEYS, workload_address
 from chaos.run.retarget import retargeted
 from chaos.run.steady_state import SteadyState
@@ -60,7 +61,7 @@ from controlplane.client import NotFoundError
 from controlplane.client.etcd_client import Acknowledged, prefix_end
 from controlplane.qd.local_cluster import hints
 
-__all__ = ["Conductor", "RunResult", "check_runnable", "heal_cluster", "put_back", "run", "undo_left"]
+__all__ = ["Conductor", "RunResult", "check_runnable", "check_target", "heal_cluster", "put_back", "run", "undo_left"]
 
 #: Limits for the log of each process that is copied for the report: enough for the first of many trials, and as much as
 #: the report reads.
@@ -123,6 +124,23 @@ def check_runnable(driver: ClusterDriver, experiments: Sequence[Experiment]) -> 
                 f"{experiment.name} needs {wants.replicas_min} control-plane replicas and {wants.nodes_min} nodes, not "
                 f"{len(spec.replicas)} and {len(spec.nodes)}. {_second_cluster(driver, replicas=replicas, nodes=nodes)}"
             )
+
+
+async def check_target(cluster: TestCluster) -> tuple[str, int]:
+    """Check that the target exists. Return the address for the load ``http``, which only the default target has."""
+    target = cluster.target
+    try:
+        if not await cluster.count_wanted():
+            names = ", ".join(map(str, target.workloads))
+            raise ConfigError(f"{names} wants no pods, so there is nothing to test; scale it up first")
+        return await workload_address(cluster) if target.is_default else ("", 0)
+    except NotFoundError as error:
+        if not target.is_default:
+            raise ConfigError(f"a workload of the target does not exist: {error.message}") from error
+        raise ConfigError(
+            f"the chaos workload needs a Deployment and a Service {WORKLOAD!r}: {error.message}. Try: qd apply "
+            "-f examples/web.yaml, or name your own application with -n and --workload"
+        ) from error
 
 
 def _second_cluster(driver: ClusterDriver, **shape: object) -> str:
@@ -285,9 +303,9 @@ class _Runner:
         self._folder.mkdir(parents=True, mode=0o700)
         await asyncio.to_thread(self._describe)
         async with TestCluster.open(self._driver, say=self._say, clock=self._clock, target=self._target) as cluster:
-            for why in filter(None, dict.fromkeys(missing_setup(cluster, each) for each in self._experiments)):
+            for why in dict.fromkeys(why for each in self._experiments for why in obstacles(cluster, each)):
                 self._say(f"impossible: {why}")  # the run goes on, because programs expect its report
-            address = await self._workload(cluster)
+            address = await check_target(cluster)
             steady_state = SteadyState(cluster, cluster.seen.wanted)
             await steady_state.prepare()
             failure = await fetch(*address, timeout_s=2.0) if self._target.is_default else None
@@ -296,21 +314,6 @@ class _Runner:
             cut_short = await self._under_load(cluster, steady_state, address)
         report = await asyncio.to_thread(self._finish)
         return RunResult(report, self._folder, self._seed, cut_short, [log for _, log in self._trials])
-
-    async def _workload(self, cluster: TestCluster) -> tuple[str, int]:
-        """Check that the target exists. Return the address for the load ``http``, which only the default target has."""
-        try:
-            if not await cluster.count_wanted():
-                names = ", ".join(map(str, self._target.workloads))
-                raise ConfigError(f"{names} wants no pods, so there is nothing to test; scale it up first")
-            return await workload_address(cluster) if self._target.is_default else ("", 0)
-        except NotFoundError as error:
-            if not self._target.is_default:
-                raise ConfigError(f"a workload of the target does not exist: {error.message}") from error
-            raise ConfigError(
-                f"the chaos workload needs a Deployment and a Service {WORKLOAD!r}: {error.message}. Try: qd apply "
-                "-f examples/web.yaml, or name your own application with -n and --workload"
-            ) from error
 
     async def _under_load(self, cluster: TestCluster, steady_state: SteadyState, address: tuple[str, int]) -> str:
         spec, rand = self._driver.spec, SystemRand()

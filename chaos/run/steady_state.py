@@ -17,6 +17,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.driver import Capability
 from chaos.cluster.machine_cluster import MachineCluster, require_machines
 from chaos.cluster.observe import POLL_S
+from chaos.cluster.undo import ImpossibleError
 from chaos.experiment.file import Activity
 from chaos.judge.urls import described_failures
 from chaos.run.probes import node_ready
@@ -182,6 +183,8 @@ class ActivityResult:
     error: str = ""
     #: Whether the output is within the tolerance; only for probes of the steady state.
     tolerated: bool | None = None
+    #: The activity cannot be played or judged as it is written, which says nothing about the cluster.
+    is_impossible: bool = False
 
 
 class SteadyStateWatch:
@@ -246,6 +249,12 @@ class SteadyStateWatch:
             async with asyncio.timeout(None if probe.runs_commands else self._answer_s):
                 played.output = await ask(self._trial, probe)
             tolerated = await is_tolerated(self._trial, probe, played.output)
+        except ImpossibleError as error:
+            played.status, played.error = "failed", str(error)
+            played.is_impossible = True
+            if self._on_miss:
+                self._on_miss(played)
+            return
         except QuarterdeckError as error:
             played.status, played.error = "failed", str(error)
         except TimeoutError:

@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod, compare
-from chaos.cluster.selectors import OF_NODES, TargetError, resolve
+from chaos.cluster.selectors import MODES, OF_NODES, ObservedCluster, TargetError, resolve
 from chaos.cluster.target import TargetUrl
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, Entry, FaultError, ImpossibleError, Injection
 from chaos.cluster.workloads import list_messages
-from chaos.experiment.file import Catalogue
 from chaos.faults import REGISTRY, fault_named, missing
 from chaos.history import Mark, Recorder
+from chaos.parameters import Number, Parameter, Text, Whole, Word
 from chaos.run.monitoring import Monitor
 from chaos.run.observers import ReplicaObserver
 from chaos.workload.load import Load
@@ -29,21 +29,28 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
-__all__ = ["COMMON", "ActiveFault", "BlastRadiusError", "PodCensus", "Trial", "catalogue_of", "undo_entry"]
+__all__ = ["COMMON", "ActiveFault", "BlastRadiusError", "PodCensus", "Trial", "fault_arguments", "undo_entry"]
 
 POLL_S: Final = 0.02
 #: Arguments that every fault accepts in addition to its own parameters.
-COMMON: Final[Mapping[str, str]] = {
-    "target": "a target: leader, follower, majority, node, zone, pod/NAME, …",
-    "labels": "choose only among pods or nodes with these labels, as in kubectl -l",
-    "mode": "one, all, fixed, fixed-percent, random-max-percent",
-    "value": "number or percentage of targets, for the mode",
-    "for_s": "seconds until it is undone; default: at the end of the trial",
+COMMON: Final[Mapping[str, Parameter]] = {
+    "target": Text("a target: leader, follower, majority, node, zone, pod/NAME, …"),
+    "labels": Parameter("choose only among pods or nodes with these labels, as in kubectl -l"),
+    "mode": Word(", ".join(MODES), MODES),
+    "value": Whole("number or percentage of targets, for the mode", 0, 10_000),
+    "for_s": Number("seconds until it is undone; default: at the end of the trial", 0, 86_400),
 }
 
 
 class BlastRadiusError(ConfigError):
     """The fault would cost the quorum, and the experiment does not allow that."""
+
+    def __init__(self, injection: Injection) -> None:
+        super().__init__(
+            f"{injection.says}: the cluster would lose its majority; to allow that, give the experiment "
+            "`extensions: [{name: quarterdeck, allow-quorum-loss: true}]` "
+            "(under Chaos Toolkit, set QD_CHAOS_ALLOW_QUORUM_LOSS=1)"
+        )
 
 
 @dataclass(slots=True)
@@ -120,6 +127,10 @@ class Trial:
 
     # -- faults ------------------------------------------------------------------------------------------------------
 
+    async def look(self) -> ObservedCluster:
+        """Observe the cluster for the plan of a fault."""
+        return await self.cluster.look()
+
     async def plan(self, name: str, arguments: Mapping[str, JSON], rand: Rand | None = None) -> Injection:
         """Plan a fault for the current state of the cluster, without any effect.
 
@@ -134,7 +145,7 @@ class Trial:
         selector = str(arguments.get("target") or fault.target or "cluster")
         labels = arguments.get("labels")
         nodes = await list_messages(self.cluster.client, Node) if labels and selector in OF_NODES else []
-        seen = replace(await self.cluster.look(), node_labels={n.metadata.name: n.metadata.labels for n in nodes})
+        seen = replace(await self.look(), node_labels={n.metadata.name: n.metadata.labels for n in nodes})
         # There must be no await between here and the write to the undo list. Otherwise two faults that start at the
         # same time could each count the other's victim as part of the majority.
         source = rand or self.rand
@@ -162,9 +173,7 @@ class Trial:
             if pods and {pod.node for pod in pods if pod.ready} <= set(injection.victims):
                 raise TargetError(f"all pods are on {', '.join(injection.victims)}, so no pod would be left to serve")
         if injection.quorum_lost and not self.allow_quorum_loss:
-            raise BlastRadiusError(
-                f"{injection.says}: the cluster would lose its majority; set allow-quorum-loss: true to allow that"
-            )
+            raise BlastRadiusError(injection)
         for_s = arguments.get("for_s")
         until_ms = None if for_s is None else self.cluster.clock.wall_ms() + round(1000 * float(for_s))
         active = ActiveFault(self.cluster.undo.add(self.by, injection, until_ms))
@@ -302,19 +311,12 @@ async def undo_entry(cluster: TestCluster, entry: Entry) -> None:
     cluster.undo.remove(entry)
 
 
-def fault_arguments() -> dict[str, dict[str, str]]:
-    """Return action -> argument -> description, for all faults."""
+def fault_arguments() -> dict[str, Mapping[str, Parameter]]:
+    """Return action -> argument -> declaration, for all faults."""
     return {
         name.replace("-", "_"): {**(COMMON if fault.target else {"for_s": COMMON["for_s"]}), **fault.params}
         for name, fault in REGISTRY.items()
     }
-
-
-def catalogue_of(actions: Mapping[str, Mapping[str, str]], probes: Mapping[str, Mapping[str, str]]) -> Catalogue:
-    """Return the catalogue of these actions and probes, with every fault as an additional action."""
-    return Catalogue(
-        actions={**fault_arguments(), **actions}, probes=probes, faults={n: f.target for n, f in REGISTRY.items()}
-    )
 
 
 # -- pods at the beginning of a trial ----------------------------------------------------------------------------------

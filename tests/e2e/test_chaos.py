@@ -211,7 +211,9 @@ def test_a_dry_run_refuses_a_container_that_is_not_there(qd: Qd, tmp_path: Path)
     raw["method"][0]["provider"]["arguments"]["target"] = f"container/{pod}/wbe"
     file = tmp_path / "mine.yaml"
     file.write_text(yaml.safe_dump(raw))
-    said = qd.ok("chaos", "run", "--dry-run", str(file)).stdout
+    done = qd.run("chaos", "run", "--dry-run", str(file))
+    assert done.returncode == 4, done.stderr
+    said = done.stdout
     assert f"not possible now: target 'container/{pod}/wbe': {pod} has no container 'wbe'; it has: web" in said
 
 

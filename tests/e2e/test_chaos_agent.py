@@ -87,7 +87,8 @@ async def test_faults_are_orders_and_whoever_orders_may_vanish(qd: Qd) -> None:
     # If agents do not support a fault, the commands say so beforehand, and the experiment does not pass.
     listed = qd.ok(*whole, "list", "--faults", "--agents", ADDRESS)
     assert "agents cannot change links" in listed.stdout
-    planned = qd.ok(*whole, "run", "--dry-run", "leader-isolated", "--agents", ADDRESS)
+    planned = qd.run(*whole, "run", "--dry-run", "leader-isolated", "--agents", ADDRESS)
+    assert planned.returncode == 4, planned.stderr
     assert re.search("impossible: .*agents cannot change links", planned.stdout), planned.stdout
     ran = qd.run(*whole, "run", "leader-isolated", "--agents", ADDRESS)
     assert ran.returncode == 4, f"{ran.stdout}\n{ran.stderr}"

@@ -8,13 +8,14 @@ from chaos.experiment.file import names, read
 from chaos.experiment.needs import titled
 from chaos.faults import REGISTRY
 from chaos.judge.targets import TARGETS
+from chaos.parameters import Parameter
 from chaos.run.actions import ACTIONS, catalogue
 from chaos.run.probes import PROBES
 from tests.manual.markdown import code, prose, table
 
 
-def _arguments(params: Mapping[str, str]) -> str:
-    return "<br>".join(f"`{name}`: {prose(text)}" for name, text in params.items())
+def _arguments(params: Mapping[str, Parameter]) -> str:
+    return "<br>".join(f"`{name}`: {prose(one.doc)}" for name, one in params.items())
 
 
 def _targets(experiment: str) -> str:

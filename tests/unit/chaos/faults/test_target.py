@@ -17,7 +17,7 @@ from chaos.cluster.selectors import SELECTORS, TargetError, resolve
 from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
 from chaos.cluster.undo import BlockedError, DeviationError, ImpossibleError, Injection, Undo, UndoList
 from chaos.cluster.workloads import list_messages, read_workload
-from chaos.faults import REGISTRY, objects
+from chaos.faults import REGISTRY
 from chaos.run import steady_state
 from chaos.run.trial import undo_entry
 from controlplane.base.errors import Code, ConfigError, QuarterdeckError
@@ -60,7 +60,6 @@ async def test_only_faults_of_nodes_touch_pods_outside_the_target(
     monkeypatch.setattr(os, "killpg", lambda group, _: signalled.add(group))
     monkeypatch.setattr(LocalDriver, "pod_processes", lambda _: {uid: [group] for uid, group in groups.items()})
     monkeypatch.setattr(LocalDriver, "pod_containers", lambda _: {uid: {"main": n} for uid, n in groups.items()})
-    monkeypatch.setattr(objects, "_ROLLOUT_TIMEOUT_S", 0.0)
     selectors = [*SELECTORS, *(f"pod/{name}" for name in pods), *(f"container/{name}/main" for name in pods)]
     selectors += [f"pod-of/{name}" for name in (CART, DB, "default/deployment/cart", "shop/deployment/cart-canary")]
     workloads = ("", str(DB), "default/deployment/cart", "shop/deployment/cart-canary")
@@ -70,9 +69,10 @@ async def test_only_faults_of_nodes_touch_pods_outside_the_target(
         for fault in REGISTRY.values():
             cases = [(selector, "") for selector in selectors] if fault.target else [("cluster", w) for w in workloads]
             for selector, workload in cases:
+                params: dict[str, Any] = {"within_s": 0} if fault.name == "rollout" else {}
                 try:
                     victims = resolve(on.seen, selector, rand)
-                    injection = fault.plan(on, victims, {"workload": workload} if workload else {}, rand)
+                    injection = fault.plan(on, victims, params | ({"workload": workload} if workload else {}), rand)
                 except ConfigError, ImpossibleError:
                     continue
                 hits_processes = injection.victims and set(injection.victims) <= set(on.local.names)

@@ -8,18 +8,22 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock, patch
 
 from chaos.cluster.cluster import TestCluster
-from chaos.experiment.file import parse
+from chaos.experiment.file import Experiment, parse
 from chaos.history import Header, Recorder, load
 from chaos.judge.verdict import Report, judge_history
 from chaos.run.actions import catalogue
+from chaos.run.dry_run import DryRun, plan_trial
 from chaos.run.play import TrialLog, play_trial
 from chaos.run.trial import Trial
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SeededRand
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.pb.k8s.core_v1_pb2 import Service
 from tests.unit.chaos.faults.rig import cluster
 
 _PROBE = "if [ -e broken ]; then touch seen; printf 9; exit 1; fi; printf 3"
@@ -44,7 +48,7 @@ def probe(**more: Any) -> dict[str, Any]:
     return {"type": "probe", "name": "well", "tolerance": 0, "provider": shell(_PROBE), **more}
 
 
-def fault(func: str = "kill", **arguments: Any) -> dict[str, Any]:
+def fault(func: str = "kill", /, **arguments: Any) -> dict[str, Any]:
     provider = {"type": "python", "module": "chaos.ctk.actions", "func": func, "arguments": arguments}
     return {"type": "action", "name": func, "provider": provider}
 
@@ -55,9 +59,9 @@ def safeguards(*probes: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def experiment(*method: dict[str, Any], probes: Any = None, **top: Any) -> dict[str, Any]:
+    hypothesis = {"steady-state-hypothesis": {"title": "well", "probes": probes or [probe()]}}
     return {
-        "title": "mine", "description": "d", "method": list(method),
-        "steady-state-hypothesis": {"title": "well", "probes": [probe()] if probes is None else probes},
+        "title": "mine", "description": "d", "method": list(method), **({} if probes == [] else hypothesis),
         "extensions": [{"name": "quarterdeck", "workload": ["objects"], "steady_s": _STEADY_S}], **top,
     }  # fmt: skip
 
@@ -133,3 +137,12 @@ async def play(raw: dict[str, Any], steady_state: Any = None, kv: Any = None) ->
         trial = Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run", recorder=recorder)
         log = await play_trial(trial, read, steady_state or AsyncMock(), 1)
     return Played(judge_history(load(recorder.path)), log, local.calls)
+
+
+async def planned(read: Experiment, folder: Path) -> DryRun:
+    """Plan an experiment as ``--dry-run`` does, on a fake cluster whose leader is r2."""
+    get = AsyncMock(side_effect=lambda kind, *_, **__: Service() if kind is Service else Deployment())
+    on, _ = cluster(folder, client=Mock(get=get))
+    answers = dict.fromkeys(on.seen.replicas, SimpleNamespace(members=()))
+    on.replicas = Mock(names=list(answers), statuses=AsyncMock(return_value=answers), leader_among=lambda _: ("r2", 4))
+    return await plan_trial(on, cast(Any, None), read, 1)

@@ -72,7 +72,7 @@ def parsed(top: dict[str, Any]) -> Experiment:
         ({"probes": [fault() | {"tolerance": True}]}, "belongs in the method"),
         ({"probes": [probe(tolerance={"type": "jsonpath", "path": "$.a", "expected": 1})]}, "did you mean 'expect'"),
         ({"probes": [probe(tolerance="${key}")], "secrets": {"a": {"key": "b"}}}, "would show the secret key"),
-        ({"probes": [probe(provider=PROMQL | {"arguments": {"query": "up"}})]}, "url: must be a string"),
+        ({"probes": [probe(provider=PROMQL | {"arguments": {"query": "up"}})]}, "url: is missing"),
         ({"configuration": {"a": {"type": "env", "key": "PATH", "env_var_typ": "int"}}}, "did you mean"),
         ({"extensions": [{"name": "Quarterdek", "budgets": {}}]}, "single extension"),
         ({"extensions": [{"name": "quarterdeck"}, {"name": "quarterdeck", "budgets": {}}]}, "single extension"),
@@ -92,8 +92,6 @@ def test_a_key_that_could_change_the_outcome_is_refused(top: dict[str, Any], mes
         ({"runtime": {"python": {"version": "3"}}, "probes": []}, "runtime.python"),
         ({"secrets": {"a": {"b": {"type": "vault"}}}, "probes": []}, "secrets"),
         ({"probes": [probe(background=True)]}, "steady-state-hypothesis.probes[0].background"),
-        ({"rollbacks": [fault("heal") | {"tolerance": 0}]}, "rollbacks[0].tolerance"),
-        ({"probes": [], "extensions": [{"name": "quarterdeck", "budgets": {"steady_gap_s": 1}}]}, "steady_gap_s"),
     ],
 )
 def test_a_key_without_an_effect_is_reported(top: dict[str, Any], place: str) -> None:
@@ -233,3 +231,23 @@ async def test_missing_links_are_reported_before_the_load(monkeypatch: pytest.Mo
     with pytest.raises(ConfigError, match="wants no pods"):
         await runner.run(on.driver, [parsed({"rollbacks": [fault("partition")]})], name="mine", seed=1, say=said.append)
     assert "keep the data" in "".join(said)
+
+
+@pytest.mark.parametrize("strategy", ["after-method-only", "during-method-only", "method"])
+@pytest.mark.parametrize(("func", "target"), [("orders", "lots"), ("ordres", "lost")])
+async def test_a_probe_that_cannot_judge_gives_no_verdict(strategy: str, func: str, target: str) -> None:
+    """Regression: a misspelt target passed, because another field had a 0. A misspelt function gave FAIL."""
+    Path("shop.py").write_text("def orders():\n    return {'lost': 7, 'late': 0}\n")  # noqa: ASYNC240
+    tolerance = {"type": "regex", "pattern": r"\b0\b", "target": target}
+    mine = probe(provider={"type": "python", "module": "shop", "func": func}, tolerance=tolerance)
+    raw = experiment(fault(), probes=[mine], runtime={"hypothesis": {"strategy": strategy}})
+    played = await play(experiment(fault(), mine) if strategy == "method" else raw)
+    assert played.verdict == "INCONCLUSIVE"
+    assert ("lots" if func == "orders" else "ordres") in played.log.impossible
+
+
+async def test_expected_alerts_are_skipped_without_prometheus() -> None:
+    raw = experiment(fault())
+    raw["extensions"][0]["alerts"] = [{"alert": "Mine"}]
+    findings = (await play(raw)).report.trials[0].findings
+    assert [one.is_skipped for one in findings if "alerts" in one.rule] == [True]

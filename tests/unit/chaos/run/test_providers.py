@@ -17,7 +17,7 @@ from aiohttp.test_utils import RawTestServer
 
 from chaos.cluster.local import LocalDriver
 from chaos.cluster.target import Target, TargetUrl
-from chaos.cluster.undo import DeviationError
+from chaos.cluster.undo import DeviationError, ImpossibleError
 from chaos.experiment.file import Activity, parse
 from chaos.experiment.tolerance import within
 from chaos.run.actions import catalogue
@@ -32,9 +32,10 @@ HTTP = {"type": "http", "url": "http://shop.example/"}
 PROCESS = {"type": "process", "path": "true"}
 PYTHON = {"type": "python", "module": "mine", "func": "count"}
 CHECK = {"type": "python", "module": "chaos.ctk.probes", "func": "check_passes", "arguments": {"command": "true"}}
+COUNT = {"type": "python", "module": "chaos.ctk.probes", "func": "pods_ready_now"}
 
 
-def probe(provider: Any, tolerance: Any = 0, *, folder: Path = Path(), allow: bool = True, **top: Any) -> Activity:
+def probe(provider: Any, tolerance: Any = None, *, folder: Path = Path(), allow: bool = True, **top: Any) -> Activity:
     method = [{"type": "probe", "name": "mine", "provider": provider, "tolerance": tolerance}]
     raw = {"title": "t", "description": "d", "method": method, **top}
     return parse(raw, "mine", str(folder / "mine.yaml"), catalogue(), allow_commands=allow).method[0]
@@ -91,7 +92,19 @@ def test_commands_and_python_code_need_the_flag(provider: Any, tolerance: Any) -
         (HTTP, {"type": "range", "range": [1]}, "must be a list of two numbers"),
         (HTTP, {"type": "jsonpath", "path": "$..a"}, "use fields, indexes"),
         (PROCESS | {"path": "./missing"}, 0, "no executable file"),
-        (CHECK | {"arguments": {}}, True, "command: must be a string"),
+        (CHECK | {"arguments": {}}, True, "command: is missing"),
+        (PROCESS, {"type": "regex", "pattern": "0", "target": "stdOut"}, "'stdOut'; did you mean 'stdout'"),
+        (HTTP, {"type": "range", "range": [1, 2], "target": "stdout"}, "lacks the target 'stdout'"),
+        (HTTP, {"type": "range", "range": [200, 299]}, "needs one of the targets status, headers, body"),
+        (HTTP, {"type": "range", "range": [299, 200], "target": "status"}, "must be the smaller one"),
+        (HTTP, {"type": "jsonpath", "path": "$.errors", "count": 0}, "needs one of the targets"),
+        (HTTP, {"type": "regex", "pattern": "ok|", "target": "body"}, "matches every text"),
+        (HTTP, {"type": "regex", "pattern": "[^x]*", "target": "body"}, "matches every text"),
+        (HTTP, {"type": "regex", "pattern": "${word}", "target": "body"}, "not defined in configuration"),
+        *((HTTP, tolerance, "must be a status") for tolerance in ("200", True, [], ["200"])),
+        (CHECK, "true", "must be true or false"),
+        (CHECK, {"type": "regex", "pattern": "T", "target": "stdout"}, "has no fields"),
+        *((COUNT, tolerance, "must be a number") for tolerance in ("50%", True, [5, 1], [], float("nan"))),
     ],
 )
 def test_invalid_activities_are_refused_when_they_are_read(provider: Any, tolerance: Any, message: str) -> None:
@@ -130,6 +143,13 @@ def test_the_journal_gets_no_cookies() -> None:
         ({"type": "jsonpath", "target": "body", "path": '$["orders"][?(@.state = "paid")].id', "expect": 2}, True),
         ({"type": "jsonpath", "target": "body", "path": "$.orders[*]", "count": 3}, False),
         ({"type": "jsonpath", "target": "body", "path": "$.missing"}, False),
+        ({"type": "jsonpath", "target": "body", "path": "$.missing", "count": 0}, True),
+        ({"type": "jsonpath", "target": "body", "path": '$.orders[?(@.state = "lost")].id', "count": 0}, True),
+        ({"type": "jsonpath", "target": "body", "path": '$.ordres[?(@.state = "lost")].id', "count": 0}, False),
+        ({"type": "jsonpath", "target": "body", "path": "$.ordres[*]", "expect": []}, False),
+        ({"type": "jsonpath", "target": "body", "path": "$.orders.state", "count": 0}, False),
+        ({"type": "jsonpath", "target": "body", "path": "$.orders[2]", "count": 0}, True),
+        ({"type": "jsonpath", "target": "status", "path": "$.errors", "count": 0}, False),
     ],
 )
 def test_tolerances_of_an_http_answer(tolerance: Any, met: bool) -> None:
@@ -211,8 +231,10 @@ async def test_python_functions_beside_the_experiment_answer_and_judge(trial: Tr
     activity = probe(PYTHON | {"arguments": {"more": 1}}, odd, folder=tmp_path, configuration={"n": 2})
     assert await ask(trial, activity) == 3
     assert [await is_tolerated(trial, activity, n) for n in (3, 4)] == [True, False]
-    with pytest.raises(DeviationError, match=r"mine\.count failed: TypeError: count\(\) missing"):
+    with pytest.raises(ImpossibleError, match=r"mine\.count cannot be called: TypeError: missing"):
         await ask(trial, probe(PYTHON, folder=tmp_path))
+    with pytest.raises(DeviationError, match=r"mine\.count failed: KeyError"):
+        await ask(trial, probe(PYTHON | {"arguments": {"more": 1}}, folder=tmp_path))
 
 
 async def test_only_the_end_of_a_long_output_is_kept() -> None:

@@ -10,7 +10,8 @@ import pytest
 from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
 from chaos.experiment.file import names, read
 from chaos.run.actions import catalogue
-from chaos.run.retarget import retargeted, unused_budgets
+from chaos.run.retarget import check_budgets, retargeted, unused_budgets
+from controlplane.base.errors import ConfigError
 
 CART = Target((WorkloadName("shop", "Deployment", "cart"),), (TargetUrl("http://cart/"),))
 
@@ -62,6 +63,15 @@ def test_the_target_decides_which_budgets_are_unused(target: Target, budgets: li
     found = read("pod-kill", catalogue())
     found = replace(found, settings=replace(found.settings, budgets=dict.fromkeys(budgets, 0)))
     assert [text.split()[0] for text in unused_budgets(found, target)] == unused
+
+
+def test_a_run_refuses_a_budget_that_nothing_would_check() -> None:
+    found = read("pod-kill", catalogue())
+    check_budgets(
+        replace(found, settings=replace(found.settings, budgets={"requests_failed": 0})), replace(CART, urls=())
+    )
+    with pytest.raises(ConfigError, match=r"api_p99_s \(needs the load api or dns\)"):
+        check_budgets(replace(found, settings=replace(found.settings, budgets={"api_p99_s": 1})), DEFAULT_TARGET)
 
 
 def test_included_experiments_use_all_their_budgets() -> None:
