@@ -1,8 +1,8 @@
 """Measures the time that has passed of a pod's deadline, grace periods and delays, across restarts of the agent.
 
 Invariant: a jump of the wall clock does not affect a running timer. Timers use the monotonic clock, which all processes
-of a boot share. After a reboot, a timer continues from its last saved value. It does not count the time in which the
-machine was off, because only the wall clock knows that time.
+of a boot share. After a reboot, a timer continues from its last saved value, plus the time that both clocks confirm. It
+does not count the time in which the machine was off, because only the wall clock knows that time.
 """
 
 from __future__ import annotations
@@ -61,8 +61,9 @@ class PodTimers:
         if self._path is None:
             return
         timers = [[name, timer.subject, timer.started_s] for name, timer in self._timers.items()]
+        moment = {"boot_id": self._boot_id, "saved_s": self._clock.monotonic(), "saved_ms": self._clock.wall_ms()}
         try:
-            write_json(self._path, {"boot_id": self._boot_id, "saved_s": self._clock.monotonic(), "timers": timers})
+            write_json(self._path, {**moment, "timers": timers})
         except OSError as error:
             log.warning("event=timers_not_saved path=%s why=%s", self._path, error)
 
@@ -70,7 +71,12 @@ class PodTimers:
         saved = read_json(self._path) if self._path is not None else None
         if saved is None:
             return
-        is_same_clock = saved["boot_id"] == self._boot_id and saved["saved_s"] <= self._clock.monotonic()
-        before_boot_s = 0.0 if is_same_clock else saved["saved_s"]
+        now_s = self._clock.monotonic()
+        saved_at_s = saved["saved_s"]
+        if saved["boot_id"] != self._boot_id or saved_at_s > now_s:
+            # The uptime alone proves nothing: a system container such as LXC can have the monotonic clock of its host.
+            by_wall_s = max(0, self._clock.wall_ms() - saved["saved_ms"]) / 1000
+            saved_at_s = now_s - min(now_s, by_wall_s)
         for name, subject, started_s in saved["timers"]:
-            self._timers[name] = _Timer(subject, started_s - before_boot_s)
+            ran_s = saved["saved_s"] - started_s
+            self._timers[name] = _Timer(subject, saved_at_s - ran_s)

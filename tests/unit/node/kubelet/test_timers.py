@@ -126,14 +126,16 @@ async def test_a_back_off_continues(machine, jump_s):
     assert times[-1] - times[-2] == 32
 
 
-def test_a_timer_continues_after_a_reboot_from_its_saved_value(tmp_path):
+@pytest.mark.parametrize(("uptime_s", "by_wall_s", "elapsed_s"), [(30, DAY_S, 40), (DAY_S, 20, 30), (30, -DAY_S, 10)])
+def test_after_a_reboot_a_timer_adds_only_the_time_that_both_clocks_confirm(tmp_path, uptime_s, by_wall_s, elapsed_s):
     clock = VirtualClock(start_s=5)
     timers = PodTimers(clock, tmp_path / "timers", "first boot")
     timers.elapsed_s("active")
     clock.advance(10)
     timers.save()
-    after_reboot = VirtualClock(start_s=30, wall_ms=clock.wall_ms() + 1000 * DAY_S)
-    assert PodTimers(after_reboot, tmp_path / "timers", "second boot").elapsed_s("active", since_ms=1) == 40
+    after_reboot = VirtualClock(start_s=uptime_s)
+    after_reboot.jump((clock.wall_ms() - after_reboot.wall_ms()) / 1000 + by_wall_s)
+    assert PodTimers(after_reboot, tmp_path / "timers", "second boot").elapsed_s("active", since_ms=1) == elapsed_s
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"boot_id": "", "saved_s": 0, "timers": [["past", "", "x"]]}'])
