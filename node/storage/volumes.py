@@ -541,11 +541,15 @@ def _use_of(volume: Volume, containers: Iterable[Container]) -> VolumeUse:
 
 
 def _mount_points_below(mount_path: str, container: Container) -> Iterator[PurePosixPath]:
+    """Yield the mount points inside a mount. Leave out the volume's own entries, such as ``..data``, which must stay
+    links."""
     outer = PurePosixPath(mount_path.lstrip("/"))
     for mount in container.volumeMounts:
         path = PurePosixPath(mount.mountPath.lstrip("/"))
         if outer in path.parents and ".." not in path.parts:
-            yield path.relative_to(outer)
+            point = path.relative_to(outer)
+            if not point.parts[0].startswith(".."):
+                yield point
 
 
 def _leads_to_volume(layout: Layout, link: Path) -> bool:

@@ -115,6 +115,14 @@ async def test_a_container_that_was_added_later_gets_a_lasting_mount_point(tmp_p
     assert {(whole / path).read_text() for path in KEYS.values()} == {"first"}
 
 
+async def test_a_mount_below_the_link_to_the_current_version_does_not_empty_the_volume(tmp_path: Path) -> None:
+    pod = ConfiguredPod(tmp_path)
+    pod.main.volumeMounts.add(name="directory", mountPath="/settings/..data/cache")
+    pod.set_keys(KEYS, "first")
+    whole = await pod.start(pod.main)
+    assert {(whole / path).read_text() for path in KEYS.values()} == {"first"}
+
+
 @pytest.mark.parametrize("is_absolute", [False, True])
 def test_no_mount_point_is_created_through_a_link_out_of_a_volume(tmp_path: Path, is_absolute: bool) -> None:
     volume, foreign = tmp_path / "volumes/v", tmp_path / "foreign"
