@@ -315,8 +315,11 @@ def _may_be_stored(group: str, resource: str) -> bool:
     """Whether a name in the file covers a built-in kind, or could cover a custom one."""
     if group == "*" or (group, resource) in _BUILT_IN.values():
         return True
-    if group in _BUILT_IN_GROUPS:
-        return resource == "*"
+    if resource == "*" and group in _BUILT_IN_GROUPS:
+        return True
+    # A custom kind can be in a built-in group such as networking.k8s.io, but hardly with such a similar name.
+    if nearest(resource, [name for its_group, name in _BUILT_IN.values() if its_group == group]):
+        return False
     first, _, rest = group.partition(".")
     if _VERSION.fullmatch(first) and rest in _BUILT_IN_GROUPS:  # kubectl's `deployments.v1.apps`
         return False

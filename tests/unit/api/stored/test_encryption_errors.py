@@ -52,6 +52,8 @@ def test_a_resource_that_no_kind_can_have_is_refused_with_a_suggestion(tmp_path,
     assert f"did you mean {meant!r}?" in str(refused.value)
 
 
-@pytest.mark.parametrize("resource", ["secrets", "*.", "*.*", "*.apps", "widgets.example.com", "*.example.com"])
+@pytest.mark.parametrize(
+    "resource", ["secrets", "*.", "*.*", "*.apps", "widgets.example.com", "*.example.com", "tunnels.networking.k8s.io"]
+)
 def test_built_in_and_possible_custom_resources_are_accepted(tmp_path, resource):
     assert read_rule(tmp_path, resource).has_rule_for(resource)
