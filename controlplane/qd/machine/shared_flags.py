@@ -17,7 +17,7 @@ __all__ = ["restorable_flags", "shared_flags"]
 #: The backups keep these as options of ``qd server``.
 _OPTIONS: Final = ("--cluster-cidr", "--service-cidr", "--accept-tokens")
 #: Each flag that names a file to read, and the beginnings of the flags that make no sense without that file.
-_FILES: Final = {
+_FILES: Final[dict[str, tuple[str, ...]]] = {
     "--audit-policy-file": ("--audit-",),
     "--encryption-provider-config": ("--encryption-", "--lost-encryption-"),
     "--archive-recipients": ("--archive-recipients",),
