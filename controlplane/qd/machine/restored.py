@@ -122,13 +122,18 @@ def plan_recovery(
     backups = [one for one in map(backup_in, by_kind["VolumeBackup"]) if one is not None and one.place_id == place_id]
     backups = complete_backups(one for one in backups if present is None or one.snapshot[:8] in present)
     volumes = [volume for one in by_kind["PersistentVolume"] if (volume := read(one, PersistentVolume))]
+
+    def has_files(volume: PersistentVolume) -> bool:
+        node = node_of(volume)
+        return node in survivors or (node == name and is_dir(folder / "node" / "volumes" / handle_of(volume)))
+
     chosen = {}
-    lines = [] if is_in_place else _describe_uncovered(volumes, {name, *survivors})
+    lines = [] if is_in_place else _describe_uncovered(volumes, has_files)
     if contents.unreadable:
         lines.append(f"these objects cannot be read: {some_of(sorted(contents.unreadable), _NAMED_MAX)}")
     for volume in sorted((one for one in volumes if is_local(one) and one.status.phase == "Bound"), key=claim_of):
         node, backup = node_of(volume), current_backup(volume, backups)
-        if node in survivors or (node == name and is_dir(folder / "node" / "volumes" / handle_of(volume))):
+        if has_files(volume):
             lines.append(f"volume {claim_of(volume)}: keeps its files on {node}")
         elif backup is None:
             lines.append(
@@ -155,14 +160,17 @@ def plan_recovery(
     return replace(recovery, nodes=lost, backups=chosen), lines
 
 
-def _describe_uncovered(volumes: Iterable[PersistentVolume], survivors: Collection[str]) -> list[str]:
+def _describe_uncovered(
+    volumes: Iterable[PersistentVolume], has_files: Callable[[PersistentVolume], bool]
+) -> list[str]:
     """Name the volumes that had files on a lost machine, and that no restore order covers."""
     lines = []
     for volume in volumes:
         source, phase = volume.spec.persistentVolumeSource, volume.status.phase
-        if is_local(volume) and phase == "Released" and node_of(volume) not in survivors:
+        is_retained = phase == "Released" and volume.spec.persistentVolumeReclaimPolicy == "Retain"
+        if is_retained and is_local(volume) and not has_files(volume):
             why = "its claim was deleted"
-        elif phase in ("Bound", "Released") and (source.HasField("hostPath") or source.HasField("local")):
+        elif (is_retained or phase == "Bound") and (source.HasField("hostPath") or source.HasField("local")):
             why = "backups do not cover a machine's own paths and devices"
         else:
             continue

@@ -56,8 +56,8 @@ def _describe_volumes(
     if with_backup := [one for one in lacking if current_backup(one, backups)]:
         nodes = " ".join(sorted({node_of(one) for one in with_backup}))
         lines.append(
-            f"! the files of {_claims(with_backup)} may be missing. To restore them, run `qd backup move {nodes}` once "
-            "this cluster uses their backup location"
+            f"! the files of {_claims(with_backup)} may be missing. If the nodes have lost them, run "
+            f"`qd backup move {nodes}` once this cluster uses their backup location"
         )
     if without_backup := [one for one in lacking if not current_backup(one, backups)]:
         lines.append(f"! the files of {_claims(without_backup)} may be missing, and had no backup at that time")

@@ -22,9 +22,10 @@ from controlplane.recovery.restore import RestoreChoices
 @pytest.fixture(autouse=True)
 def saved_volumes(monkeypatch):
     contents = Contents()
-    for name in ("saved", "unsaved", "present", "released", "path", "nfs"):
+    for name in ("saved", "unsaved", "present", "released", "deleted", "path", "nfs"):
         volume = PersistentVolume(metadata={"name": name}, spec={"claimRef": {"namespace": "shop", "name": name}})
-        volume.status.phase = "Released" if name == "released" else "Bound"
+        volume.status.phase = "Released" if name in ("released", "deleted") else "Bound"
+        volume.spec.persistentVolumeReclaimPolicy = "Retain" if name == "released" else "Delete"
         source = volume.spec.persistentVolumeSource
         if name == "path":
             source.hostPath.path = "/data"
@@ -46,13 +47,14 @@ def test_a_snapshots_restore_names_the_volumes_that_the_cluster_lacks(snapshot_f
     choices = RestoreChoices(allow_other_cluster=True)
     lines = missing.describe_missing(snapshot_file, choices, lambda one: one.metadata.name == "present")
     _, with_backup, without_backup, flags = lines
-    assert "files of shop/saved may be missing. To restore them, run `qd backup move m2`" in with_backup
-    assert "files of shop/released, shop/unsaved may be missing, and had no backup" in without_backup
+    assert "files of shop/saved may be missing. If the nodes have lost them, run `qd backup move m2`" in with_backup
+    assert "files of shop/deleted, shop/released, shop/unsaved may be missing, and had no backup" in without_backup
     assert "no flags" in flags
 
 
-def test_a_restore_on_a_new_machine_names_each_volume_whose_files_are_lost():
-    _, lines = plan_recovery(Path("snapshot"), Path("n1"), MachineSettings("n1", "127.0.0.1"), (), VolumeRecovery())
+@pytest.mark.parametrize("machine", ["n1", "m2"], ids=["new-name", "name-of-the-lost-machine"])
+def test_a_restore_on_a_new_machine_names_each_volume_whose_files_are_lost(tmp_path, machine):
+    _, lines = plan_recovery(Path("snapshot"), tmp_path, MachineSettings(machine, "127.0.0.1"), (), VolumeRecovery())
     said = " ".join(line for line in lines if line.startswith("!"))
-    lost = {name for name in ("saved", "unsaved", "released", "path", "nfs") if f"shop/{name}" in said}
+    lost = {name for name in ("saved", "unsaved", "released", "deleted", "path", "nfs") if f"shop/{name}" in said}
     assert lost == {"unsaved", "released", "path"}
