@@ -212,9 +212,10 @@ class Pki:
         The end of the authority may have shortened a certificate. Only a user then keeps the short lifetime, because it
         may have been the owner's choice, and a machine needs no such limit.
         """
-        if not is_file(path := self.files(identity).cert):
+        try:
+            found = self._read(self.files(identity).cert)
+        except ConfigError:  # the certificate is missing or damaged, and the new one replaces it
             return LEAF_DAYS
-        found = self._read(path)
         days = max(1, round((found.not_after_s - found.issued_s) / 86_400))
         is_shortened = any(found.not_after_s == authority.not_after_s for _, authority in self._authorities())
         if is_shortened and (identity.kind is not IdentityKind.USER or identity == ADMIN):
