@@ -40,5 +40,5 @@ rollbacks:
 extensions:
   - name: quarterdeck
     alerts:
-      - {alert: QuarterdeckArchiveBehind, labels: {survives: machines}}
+      - {alert: QuarterdeckArchiveBehind, labels: {survives: data_directories}}
       - {alert: QuarterdeckProblem, labels: {cause: backup_failed, kind: Backup, name: objects}}
