@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from controlplane.controllers.backups.failover import VolumeFailovers
+from controlplane.controllers.nodes.nodelifecycle_decide import NodeHealth, marked
 from controlplane.kube.backups import EXCLUDE, FAILOVER, FAILOVER_S, order_of
 from tests.unit.controllers.backups.support import TermRig
 
@@ -91,6 +92,25 @@ async def test_a_volume_stays_if_no_control_plane_has_seen_its_node_fail() -> No
     await rig.moves_after(0)
     assert not await rig.moves_after(FAILOVER_S)
     assert "the control plane was down" in rig.warning
+
+
+@pytest.mark.parametrize(("silent_for_s", "is_witnessed"), [(4, True), (60, False)])
+async def test_a_late_verdict_does_not_prove_that_the_control_plane_saw_the_failure(
+    silent_for_s: int, is_witnessed: bool
+) -> None:
+    """The control plane has run for 60 s. A node that was stopped before that must not lose its volumes."""
+    rig = FailoverRig()
+    await rig.fall_silent()
+    rig.set_ready("home", "True")
+    rig.agents.connected_since_s["other"] = rig.clock.monotonic()
+    rig.failovers = VolumeFailovers(rig.term)
+    rig.clock.advance(60)
+    nodes, now_ms = rig.inventory.nodes, rig.clock.wall_ms()
+    dead = marked(nodes["home"], NodeHealth.DEAD, reason="", evict=True, wall_ms=now_ms, silent_for_s=silent_for_s)
+    assert dead is not None
+    nodes["home"] = dead
+    await rig.moves_after(0)
+    assert await rig.moves_after(FAILOVER_S) is is_witnessed
 
 
 async def test_a_volume_stays_while_the_place_cannot_be_read() -> None:

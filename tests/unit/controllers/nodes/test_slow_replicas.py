@@ -5,20 +5,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from unittest.mock import Mock
 
 import pytest
 
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.rand import SeededRand
-from controlplane.controllers.backups.failover import VolumeFailovers
 from controlplane.controllers.nodes.nodelifecycle_decide import (
     LifecycleConfig,
     MarkNode,
     NodeHealth,
     decide,
     judge,
-    marked,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
@@ -151,18 +148,3 @@ def test_growing_patience_does_not_revive_a_silent_node() -> None:
     leader.run(15, first_falls_silent(10))
     leader.run(19, first_falls_silent(10), report_delay_s=2.0)
     assert judge(leader.table.contact("0"), leader.now_s, LifecycleConfig()).health is NodeHealth.UNSURE
-
-
-@pytest.mark.parametrize(("silent_for_s", "is_witnessed"), [(4, True), (60, False)])
-def test_a_late_verdict_does_not_prove_that_the_control_plane_saw_the_failure(
-    silent_for_s: int, is_witnessed: bool
-) -> None:
-    """The control plane has run for 60 s. A node that was stopped before that must not lose its volumes."""
-    term = Mock()
-    term.env.clock.monotonic.return_value = 60
-    term.env.clock.wall_ms.return_value = 1_000_000
-    term.agents.connected_since_s = {"other": 0}
-    term.inventory.nodes.list.return_value = []
-    node = marked(Node(), NodeHealth.DEAD, reason="", evict=True, wall_ms=1_000_000, silent_for_s=silent_for_s)
-    assert node is not None
-    assert VolumeFailovers(term)._is_witnessed(node, 1_000_000) is is_witnessed
