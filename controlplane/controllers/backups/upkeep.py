@@ -47,7 +47,7 @@ class PlaceUpkeep:
         self._trial_due_s: float | None = None
         self._tried: list[VolumeBackup] = []
         #: The volumes whose backups the last trial has found damaged. It is repeated when they have newer ones.
-        self._damaged: list[str] = []
+        self._damaged = list(trial.unreadable)
         self._without_backup: list[str] = []
         self._job: AgentJob | None = None
         self._is_cleaning_up = False

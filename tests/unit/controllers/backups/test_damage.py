@@ -53,6 +53,18 @@ async def test_a_loss_starts_a_trial_and_the_next_backup_another(witness: str, s
     assert await run_trial(rig, upkeep) is None
 
 
+async def test_a_new_manager_repeats_a_failed_trial_after_the_healing_backup() -> None:
+    """Regression: ``--check`` failed for another hour, although the volume had a good backup."""
+    rig = TermRig(keep_last=9)
+    rig.add_backup("lost", hours_ago=1, damaged=True)
+    failed = RestoreTrial(ended_ms=rig.clock.wall_ms(), intact=True, unreadable={"v": "lost"})
+    upkeep = PlaceUpkeep(rig.term, SimpleNamespace(requested=False, is_active=False), failed)
+    assert await run_trial(rig, upkeep, "lost") is None
+
+    rig.add_backup("new")
+    assert (await run_trial(rig, upkeep, "lost")).passed
+
+
 async def test_a_damaged_backup_expires_as_usual_and_displaces_no_good_one() -> None:
     rig = TermRig(keep_last=2)
     for hours_ago, snapshot in enumerate(("bad1", "bad2", "good1", "bad3", "good2", "good3")):
