@@ -81,13 +81,16 @@ class RepositoryRepair:
         if not bad:
             return
         repository = self._repository
+        withdrawn = set()
         with repository.repairing:
             for pack, blobs in repository.load_index().blobs_of(bad).items():
-                _, readable = repository.examine_pack(pack, blobs)
-                self._store(readable, lock)
-                log.warning("event=backup_pack_lost pack=%s blobs=%d saved=%d", pack, len(blobs), len(readable))
-            self.forget_spared()  # the list lacks the new packs
-            repository.drop_from_index(bad, lock.renewed)
+                is_intact, readable = repository.examine_pack(pack, blobs)
+                if not is_intact:  # otherwise it was away only for a moment
+                    self._store(readable, lock)
+                    withdrawn.add(pack)
+                    log.warning("event=backup_pack_lost pack=%s blobs=%d saved=%d", pack, len(blobs), len(readable))
+            self.forget_spared()  # a healed tree may be lost again
+            repository.drop_from_index(withdrawn, lock.renewed)
 
     def take_back(self, lost: set[bytes], lock: SharedLock) -> bool:
         """Look for lost blobs in the packs that no index lists, such as a pack that the owner has put back. Return
@@ -114,6 +117,7 @@ class RepositoryRepair:
             self._list(*self._repository.write_pack(blobs), lock)
 
     def _list(self, pack: str, blobs: Sequence[Blob], lock: SharedLock) -> None:
+        self.forget_spared()  # the list lacks this pack
         with lock.renewed():
             self._repository.write_document("index", restic_format.index_of({pack: blobs}))
 
@@ -154,7 +158,8 @@ class RepositoryRepair:
         repository = self._repository
         survey = self.survey()
         index = repository.load_index()
-        unused = index.sizes.keys() - {pack for name in survey.used - survey.lost for pack, _ in index.find(name)}
+        # A blob that the survey has missed may be listed by now.
+        unused = index.sizes.keys() - {pack for name in survey.used if name in index for pack, _ in index.find(name)}
         if lost_trees := {name.hex() for name in survey.lost if name[:1] == TREE}:
             unused -= self._spared_for(lost_trees, index)
         repository.drop_from_index(unused, lock.renewed)
@@ -167,8 +172,9 @@ class RepositoryRepair:
             spared = self._repository.read_document(_SPARED, name)
             if lost_trees.issubset(spared["trees"]):
                 return set(spared["packs"])
-        self._repository.write_document(_SPARED, {"trees": sorted(lost_trees), "packs": sorted(index.sizes)})
-        return set(index.sizes)
+        packs = index.sizes.keys() | self._repository.packs().keys()  # a listing may have lacked an index file
+        self._repository.write_document(_SPARED, {"trees": sorted(lost_trees), "packs": sorted(packs)})
+        return packs
 
     def forget_spared(self) -> None:
         """Remove the lists of spared packs. This is always safe, because the next list has all packs."""

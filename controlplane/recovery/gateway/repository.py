@@ -226,6 +226,7 @@ class VolumeRepository:
             return self._read_pack(pack, start, length)
         except StorageError as error:
             if isinstance(error.__cause__, FileNotFoundError) or error.errno == errno.EIO:
+                self._place.read(f"{_FOLDER}/config")  # raises if the whole repository is away
                 return b""
             raise
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.clock import SystemClock
+from controlplane.base.errors import StorageError
 from controlplane.client.restic.command import ResticError
 from controlplane.recovery.gateway import restic_format
 from controlplane.recovery.gateway.lock import ExclusiveLock, SharedLock
@@ -83,6 +84,62 @@ def test_no_repair_or_prune_deletes_what_a_backup_needs_when_its_lost_packs_retu
     assert repair.survey().damaged == []
     for snapshot, contents in backups.items():
         assert contents <= site.restore("own", snapshot).contents()
+
+
+def test_a_prune_keeps_the_packs_of_an_index_file_that_one_listing_lacks(site: Site, monkeypatch) -> None:
+    repository = site.repository
+    earlier = set(repository.names("index"))
+    job = site.backup()
+    job.upload(rows := blob_of(DATA, b"rows"))
+    job.uploads.write_index()
+    (hidden,) = set(repository.names("index")) - earlier
+    job.upload(own := tree_of(rows=rows), root := tree_of(own=own))
+    snapshot = job.commit(root)
+    names = repository.names
+
+    def list_short_once(folder: str) -> list[str]:
+        if folder == "index":
+            monkeypatch.setattr(repository, "names", names)
+        return [name for name in names(folder) if name != hidden]
+
+    monkeypatch.setattr(repository, "names", list_short_once)
+    RepositoryRepair(repository).free_unused(locked(site))
+    assert b"rows" in site.restore("own", snapshot).contents()
+
+
+def test_a_prune_keeps_a_returned_pack_while_a_lost_tree_refers_to_it(site: Site) -> None:
+    repair = RepositoryRepair(site.repository)
+    lock = locked(site)
+    away = {pack: pack.read_bytes() for pack in packs_of(site)}
+    data_pack, _ = pack_with(site, OWN)
+    expiring = save(site, OWN)
+    for pack in away:
+        pack.unlink()
+    repair.withdraw(repair.find_bad_packs(), lock)
+    repair.free_unused(lock)
+    data_pack.write_bytes(away[data_pack])
+    assert repair.take_back(repair.survey().lost, lock)
+    site.repository.remove_document("snapshots", expiring)
+    repair.free_unused(lock)
+    assert data_pack.exists()
+
+
+def test_a_pack_that_was_away_for_a_moment_is_neither_copied_nor_withdrawn(site: Site) -> None:
+    before = site.files()
+    repair = RepositoryRepair(site.repository)
+    data = (site.folder / "volumes/data").rename(site.folder / "away")
+    bad = repair.find_bad_packs()
+    data.rename(site.folder / "volumes/data")
+    assert bad
+    repair.withdraw(bad, locked(site))
+    assert site.files() == before
+
+
+def test_a_pack_does_not_count_as_lost_while_the_whole_repository_is_away(site: Site) -> None:
+    path, blob = pack_with(site, OWN)
+    (site.folder / "volumes").rename(site.folder / "away")
+    with pytest.raises(StorageError):
+        site.repository.examine_pack(path.name, [blob])
 
 
 def test_one_flipped_bit_costs_only_its_blob(site: Site) -> None:
