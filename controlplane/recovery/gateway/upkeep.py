@@ -61,7 +61,8 @@ class RepositoryUpkeep:
                     read_bytes[volume.handle] = await self.access.in_thread(self._read_sample, volume)
             except (ResticError, StorageError) as error:
                 self.status.unreadable[volume.handle] = f"the backup of {volume.claim} cannot be read: {error}"
-        if await self._withdraw_bad_packs():
+        await self._withdraw_bad_packs()
+        if self.repository.suspects:  # a backup may also have withdrawn a pack since the check
             damaged = await check()
         self.status.damaged_snapshots.extend(damaged)
         for volume in volumes:

@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.clock import SystemClock
 from controlplane.base.limits import MIB
 from controlplane.base.rand import SystemRand
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ForgetBackups, ReadBackups, SavedVolume, VolumeJob
+from controlplane.recovery.gateway.lock import SharedLock
 from controlplane.recovery.gateway.repair import RepositoryRepair
 from controlplane.recovery.gateway.repository import VolumeRepository
 from tests.unit.recovery.gateway.support import AgentRig, agent_of, files_in, new_place, restic_alone
@@ -92,6 +94,25 @@ async def test_trials_and_prunes_work_while_an_old_backup_stays_damaged(tmp_path
         await prune(agent)
         assert await trial_of(agent, old) == ([], [])
     await restic_alone(settings, "check", "--read-data")
+
+
+async def test_a_trial_fails_if_a_backup_beside_it_withdraws_a_lost_pack(tmp_path: Path, monkeypatch) -> None:
+    read_directories = VolumeRepository.read_directories
+
+    def lose_pack_and_read(repository: VolumeRepository, *arguments):
+        packs_by_size(tmp_path / "place")[-1].unlink()
+        lock = SharedLock(repository, SystemClock())
+        lock.create()
+        repair = RepositoryRepair(repository)
+        repair.withdraw(repair.find_bad_packs(), lock)
+        lock.close()
+        return read_directories(repository, *arguments)
+
+    async with agent_of(new_place(str(tmp_path / "place")), tmp_path) as agent:
+        agent.write("data", files_of(1))
+        saved = await save(agent)
+        monkeypatch.setattr(VolumeRepository, "read_directories", lose_pack_and_read)
+        assert await trial_of(agent, saved) == (["data"], [saved.snapshot])
 
 
 async def test_extended_attributes_with_odd_names_pass_a_trial_and_come_back(tmp_path: Path) -> None:
