@@ -61,6 +61,8 @@ _SCAN_S_MAX: Final = 600
 _THRESHOLD: Final = "scaleDownUtilizationThreshold"
 #: A cancelled call kills only this shell. The command runs to its end, and leaves no agent half added or half removed.
 _TO_THE_END: Final = ("/bin/sh", "-c", '"$@"; exit $?', "sh")
+#: Runs a command, and kills it after the seconds of the first argument. macOS lacks ``timeout``.
+_RUN_WITHIN: Final = "import subprocess, sys; sys.exit(subprocess.call(sys.argv[2:], timeout=float(sys.argv[1])))"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +83,8 @@ class LocalProvider(CloudProvider):
     listed_within_s: ClassVar[float] = 10.0  # a file is the list, so only a call of an earlier leader can be missing
     #: The command that starts and removes agents.
     qd: ClassVar[tuple[str, ...]] = (sys.executable, "-c", "from controlplane.qd.cli.main import main; main()")
+    #: After this time, the command hangs. It is killed, because it may hold the lock of the plan.
+    qd_s_max: ClassVar[float] = 600.0
 
     def __init__(self, config: Path | None = None) -> None:
         super().__init__(config)
@@ -119,7 +123,7 @@ class LocalProvider(CloudProvider):
 
     @property
     def node_groups(self) -> NodeGroups:
-        return _Agents(self.config, self.qd)
+        return _Agents(self.config, (sys.executable, "-ISc", _RUN_WITHIN, str(self.qd_s_max), *self.qd))
 
 
 class _Addresses:

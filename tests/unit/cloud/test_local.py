@@ -156,6 +156,16 @@ async def test_a_group_that_was_removed_from_the_file_does_not_grow(config: Path
     assert not (config.parent / "grown").exists()
 
 
+async def test_a_frozen_qd_is_killed_so_that_it_does_not_keep_the_lock_of_the_plan(config: Path) -> None:
+    class Scripted(LocalProvider):
+        qd = ("/bin/sh", "-c", "kill -STOP $$")
+        qd_s_max = 0.1
+
+    config.write_text("instances: cluster.json\nnodes: {min: 1, max: 4}\n")  # noqa: ASYNC240
+    with pytest.raises(CloudError, match="timed out"):
+        await asyncio.wait_for(Scripted(config).node_groups.grow("nodes"), 60)
+
+
 async def test_the_timers_of_the_group_come_from_the_file(config: Path) -> None:
     config.write_text(  # noqa: ASYNC240
         "instances: cluster.json\nnodes: {min: 1, max: 4, scanInterval: 1s, newPodScaleUpDelay: 0, "
