@@ -22,6 +22,7 @@ class HelperLink:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.setblocking(False)
         self.error = ""
+        self.has_timed_out = False
 
     async def messages(self, silent_s_max: float) -> AsyncIterator[tuple[str, str, list[int]]]:
         """Yield the word, the text and the descriptors of each message, until the program runs or has failed."""
@@ -33,6 +34,7 @@ class HelperLink:
             except BlockingIOError:
                 if not await self._is_readable_within(silent_s_max):
                     self.error = f"the process that starts the container has not answered for {silent_s_max:g} s"
+                    self.has_timed_out = True
                     return
                 continue
             except ConnectionResetError:  # the process was killed before it read the permission

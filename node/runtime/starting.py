@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from controlplane.base.timing.backoff import doubled
 from node.layout import Layout
 from node.runtime import host_files, procs
 from node.runtime.base import ContainerConfig
@@ -20,8 +21,10 @@ from node.runtime.stdio import container_streams, hold_terminal
 
 __all__ = ["HelperStarts"]
 
-#: A helper that is silent for this time hangs. Then the start fails, so the helper is killed.
+#: A start fails if its helper is silent for this time. The limit then doubles, because a helper without overlays
+#: copies the whole image.
 _START_S: Final = 240.0
+_START_S_MAX: Final = 3_600.0
 
 
 class HelperStarts:
@@ -46,6 +49,7 @@ class HelperStarts:
         self._reap = reap.reap if isinstance(reap, KeeperLink) else reap
         self._parent = reap.spawn if isinstance(reap, KeeperLink) else None
         self._pods: dict[str, PodNamespaces] = {}
+        self._timeouts = 0
         #: The reason why containers get no PID namespaces; empty: they do.
         self._why_no_pids: asyncio.Future[str] | None = None
 
@@ -82,7 +86,7 @@ class HelperStarts:
                 helper, descriptor = self._spawn_helper(run, config, given, network, shared)
             link = HelperLink(descriptor)
             try:
-                async for word, text, descriptors in link.messages(_START_S):
+                async for word, text, descriptors in link.messages(doubled(_START_S, self._timeouts, _START_S_MAX)):
                     if word == spec.STARTED:
                         if int(text) != helper:
                             self._reap(helper)
@@ -96,6 +100,8 @@ class HelperStarts:
                         os.close(descriptors[0])
             finally:
                 link.close()
+            if link.has_timed_out:
+                self._timeouts += 1
             if not run.record.pid:  # the helper has failed early
                 self._record_start(run, config, helper)
             return link.error

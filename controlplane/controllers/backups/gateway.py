@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from controlplane.base.errors import Code
+from controlplane.base.timing.backoff import doubled
 from controlplane.client.interface import UnavailableError
 from controlplane.kube.backups import BackupSettings
 from controlplane.pb.k8s.core_v1_pb2 import Node
@@ -79,7 +80,7 @@ class GatewayProcess:
 
     async def _call(self, child: _Child, request: GatewayJobs) -> bytes:
         try:
-            async with asyncio.timeout(min(_CALL_S_MAX, _CALL_S * 2**self._failures)):
+            async with asyncio.timeout(doubled(_CALL_S, self._failures, _CALL_S_MAX)):
                 answer = await child.caller.call("RunJobs", request.SerializeToString())
         except TimeoutError:
             if child is self._child:

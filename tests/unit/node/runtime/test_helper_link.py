@@ -11,3 +11,4 @@ async def test_a_silent_helper_fails_the_start():
     with theirs, closing(HelperLink(ours.detach())) as link:
         assert [message async for message in link.messages(0)] == []
         assert "has not answered" in link.error
+        assert link.has_timed_out
