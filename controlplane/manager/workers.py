@@ -69,7 +69,7 @@ class Workers:
         pod_autoscaler: the settings of that controller. None: the defaults.
         tls_files: see GatewayProcess.
         name: name of the replica. The Leases show it.
-        machine: see ClusterTime.
+        machine: see ClusterTime. If it is empty, a random name lets this object recognize its own earlier records.
 
     Raises:
         ConfigError: there is no such cloud provider.
@@ -122,7 +122,7 @@ class Workers:
         self._name = name
         self._clock = clock
         self._rand = rand
-        self._time = ClusterTime(clock, machine)
+        self._time = ClusterTime(clock, machine or rand.token(8).hex())
         self.controllers = ControllerManager(
             client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice,
             is_large=lambda: len(caches.of(Pod).list()) >= _LARGE_PODS, paces=True, time=self._time,

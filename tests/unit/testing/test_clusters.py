@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from controlplane.client import EtcdClient, GrpcClient
+from controlplane.controllers.cluster_time import RECORD_ANNOTATION
 from controlplane.local.procfs import stat_of
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.testing.cluster import Cluster, cluster
@@ -21,6 +22,8 @@ from tests.unit.testing.clusters_support import PODS, ask
 from tests.waiting import wait_until
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
+JOBS = "/apis/batch/v1/namespaces/default/jobs"
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
 
 
 def read(of: Cluster, path: str) -> Any:
@@ -215,6 +218,21 @@ def test_a_snapshot_brings_everything_back(quarterdeck: Cluster) -> None:
     web.wait_ready(2)
     quarterdeck.restore(snapshot)
     assert ask(quarterdeck, "/restores")["count"] == 2
+
+
+def test_a_time_to_live_ends_on_time_after_a_restore(quarterdeck: Cluster) -> None:
+    """The manager took the clock record in the snapshot for that of another machine, so limits ended late."""
+    wait_until(lambda: RECORD_ANNOTATION in str(ask(quarterdeck, LEASES)))
+    snapshot = quarterdeck.snapshot()
+    quarterdeck.restore(snapshot)
+    quarterdeck.advance("50s")
+    quarterdeck.restore(snapshot)
+    pod = {"restartPolicy": "Never", "containers": [{"name": "main", "image": "nginx:1.27"}]}
+    spec = {"ttlSecondsAfterFinished": 100, "template": {"spec": pod}}
+    ask(quarterdeck, JOBS, {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "once"}, "spec": spec})
+    wait_until(lambda: "completionTime" in ask(quarterdeck, f"{JOBS}/once").get("status", {}))
+    quarterdeck.advance("102s")
+    wait_until(lambda: not ask(quarterdeck, JOBS)["items"], timeout_s=30)  # less than the 50 s that were lost
 
 
 _SHARED = """
