@@ -97,7 +97,7 @@ class ClusterTime:
         return round(self._clock.monotonic() + self._periods[-1].offset_s, 3)
 
     def age_s(self, stamp_s: float) -> float:
-        """Return the seconds that have surely passed since a timestamp."""
+        """Return a lower bound for the seconds since a timestamp."""
         now_s = self.now_s()
         monotonic_s = self._clock.monotonic()
         *earlier, current = self._periods
