@@ -39,6 +39,7 @@
       seccomp/                          seccomp profiles for pods, provided by the node's administrator
       volume-notes.json                 the claim and the last backup of each persistent volume
       volumes/HANDLE/                   the files of a persistent volume, which outlives pods and agents
+      volumes/.backup.json, .fence.json the records of ``backup.saving`` and ``backup.fence``
 
 A new name here also needs an entry in ``base.agent_state.own_files``.
 

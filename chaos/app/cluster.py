@@ -28,7 +28,7 @@ from controlplane.base.files.directories import unmount_below
 from controlplane.base.files.own_files import OwnNames, a_directory, remove_own
 from controlplane.base.rand import SystemRand
 from controlplane.qd.local_cluster.cluster import LocalCluster
-from controlplane.qd.local_cluster.own_files import archive_files, cluster_files
+from controlplane.qd.local_cluster.own_files import archive_files, cluster_files, is_location_of_fault
 from controlplane.qd.local_cluster.spec import ARCHIVE, ClusterSpec, plan
 
 __all__ = ["FOLDER", "ClusterSize", "is_left", "node_names", "own_folder", "remove_cluster", "temporary_cluster"]
@@ -40,6 +40,7 @@ _KEPT: Final = ("chaos", "lock")
 _ONLY_LABELS: Final = "--disable-admission-plugins=DefaultPodSecurity"
 #: What a run creates besides the files of a local cluster.
 _RUN_FILES: Final[OwnNames] = {
+    "backups": is_location_of_fault,
     "host-paths|pulled|unpacked": a_directory,
     "images": {"pulled-for-this-run-[0-9]+": a_directory, ".+": Path.is_symlink},
 }

@@ -25,7 +25,7 @@ def is_pod_directory(path: Path) -> bool:
 
 AGENT_FILES: Final[OwnNames] = {
     "pods": {".+": lambda path: a_directory(path) and is_pod_directory(path)},
-    "volumes": {r"(?!lost\+found$).+": a_directory},
+    "volumes": {**files(".backup.json", ".fence.json"), r"(?!lost\+found$).+": a_directory},
     "image-volumes": {_UID.pattern: a_directory},
     "images": {UNPACKED_IMAGE.pattern: a_directory},
     "pulled": {

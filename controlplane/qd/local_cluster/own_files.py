@@ -29,7 +29,7 @@ _REPLICA_DATA: Final[OwnNames] = {
     r"(backup|recovery|move-.+)\.tmp": a_directory,
     r"(founding|first-epochs)(\.tmp)?": a_file,
     r"(recovery|restored-from|store)\.json": a_file,
-    **files("CORRUPT", "LOCK", "etcd-revision", "reserve", "superseded", "timeline.v1"),
+    **files("CORRUPT", "LOCK", "etcd-revision", "installation.qdsnap", "reserve", "superseded", "timeline.v1"),
 }
 _OWN_REPLICA: Final[OwnNames] = {"before-(recovery|move)-.+": _REPLICA_DATA, **_REPLICA_DATA}
 REPLICA_FILES: Final[OwnNames] = {"before-rejoin-[0-9]+": {**_OWN_REPLICA, "pki": PKI_FILES}, **_OWN_REPLICA}
@@ -58,20 +58,26 @@ ARCHIVE_FILES: Final[OwnNames] = {
     }
 }
 
+
+def is_location_of_fault(path: Path) -> bool:
+    """Whether an entry is a backup location, or still empty. A fault may have renamed the location's marker."""
+    return path.is_dir(follow_symlinks=False) and (any(path.glob("place.json*")) or not any(path.iterdir()))
+
+
 _RUN: Final = r"[0-9]{8}T[0-9]{6}\.[0-9]{6}Z-.+"
 _REPORT: Final[OwnNames] = {
     "logs": {r".+\.log": a_file},
     "stateful|prometheus-[0-9a-z_]{8}": a_directory,
-    r".+-[0-9]+\.(qdsnap|db)": a_file,
+    r".+-[0-9]+\.(qdsnap|db)|m[0-9]+(-.+)?\.log": a_file,
     r"(experiment|journal|proof|report)\.json": a_file,
     **files("advice.patch.yaml", "history.jsonl", "junit.xml", "report.html", "transcript.txt"),
 }
 _CHAOS: Final[OwnNames] = {
     _RUN: {_RUN: _REPORT, **_REPORT},
-    "backups": lambda path: path.is_dir(follow_symlinks=False) and any(path.glob("place.json*")),  # a fault's location
+    "backups": is_location_of_fault,
     "generators|hogs|links": {r".+\.(json|log|order|stats|tally)": a_file},
     "releases": {r"[0-9]+\.[0-9]+\.[0-9]+": a_directory},
-    r"(flipped|torn)-r[0-9]+(\.kept)?": a_file,
+    r"(flipped|torn)-r[0-9]+(\.kept|\.tmp)?": a_file,
     **files("lock", "undo.json", "watchdog.log"),
 }
 _RUNS: Final[OwnNames] = {"chaos": _CHAOS, "lock": a_file, r"seed-[0-9]+\.yaml": a_file}

@@ -47,6 +47,7 @@ def machine_files(folder: Path) -> OwnNames:
 
 
 def refuse_users_files(folder: Path) -> None:
-    """Raise ConfigError if no machine has used a folder yet, and a machine would take one of its files."""
+    """Raise ConfigError if no machine has used a folder yet, and a machine would take one of its files. The data of
+    an agent or a replica may have outlived its machine on a disk of its own, and ``refounding`` judges it."""
     if not exists(folder / "lock") and not exists(folder / "machine.json"):
-        refuse_taken_names(folder, _MACHINE_FILES, "--data-dir")
+        refuse_taken_names(folder, {**_MACHINE_FILES, "node": {}, "replica": {}}, "--data-dir")

@@ -20,6 +20,7 @@ from controlplane.local import ports
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
 from controlplane.qd.cli import local
+from controlplane.qd.cli.server import read_machine_settings
 from controlplane.qd.cli_common import options
 from controlplane.qd.local_cluster.cluster import LocalCluster
 from controlplane.qd.local_cluster.spec import plan
@@ -39,14 +40,21 @@ SAVED = f"{ARCHIVED}/snapshots/0000000000000089-1-cc-1a2ff1152bd.qdsnap"
 POD = "pods/0b9c6f0e-5a55-4c1f-9d5e-3f6f1c2f7a10"
 REPORT = "chaos/20270110T100713.000001Z-web"
 # The files that release 0.10.0 writes.
-AGENT = ("format.json", "lineage", "lock", f"{POD}/web/out", "volumes/pvc-1/data", "reserve/nodefs.available/0")
-REPLICA = ("LOCK", "founding", "reserve", "wal/0000000000000001.wal", f"snapshots/{'0' * 16}-{'1' * 16}.snap")
+AGENT = (
+    *("format.json", "lineage", "lock", f"{POD}/web/out", "reserve/nodefs.available/0"),
+    *("volumes/pvc-1/data", "volumes/.backup.json", "volumes/.fence.json"),
+)
+REPLICA = (
+    *("LOCK", "founding", "installation.qdsnap", "reserve"),
+    *("wal/0000000000000001.wal", f"snapshots/{'0' * 16}-{'1' * 16}.snap"),
+)
 ARCHIVE = (AUTOMATIC, f"{AUTOMATIC}.json", f"{ARCHIVED}/log/0000000000000006-000000000000000e-1-d-1a2ff112607.qdlog")
 LOCAL = (
     *(f"nodes/node-1/{name}" for name in AGENT),
     *(f"replicas/r1/{name}" for name in REPLICA),
     *(f"archive/{name}" for name in ARCHIVE),
     *("kubeconfig", "logs/r1.log", "run/members-complete", f"{REPORT}/report.html", f"machines/{REPORT}/junit.xml"),
+    *(f"machines/{REPORT}/m1.log", f"machines/{REPORT}/m1-logs-r1.log", "chaos/flipped-r1.tmp"),
 )
 MACHINE = (
     *(f"node/{name}" for name in AGENT),
@@ -267,6 +275,21 @@ def test_a_first_start_refuses_a_folder_whose_file_it_would_take(
     refused = qd("local", "up", *SHAPE) if command == "local" else qd(command, "--data-dir", str(root))
     assert (refused.exit_code, f"/{name} exists" in refused.stderr) == (2, True)
     assert contents(root) == before
+
+
+def test_a_machine_starts_with_the_disks_of_an_earlier_one(root: Path) -> None:
+    """Regression: with a new system disk, ``qd server --restore`` and ``qd join`` refused the surviving volumes."""
+    write(root, *(f"node/{name}" for name in AGENT), *(f"replica/{name}" for name in REPLICA))
+    assert read_machine_settings(None, {"data_dir": root}) == (root, {})
+
+
+@pytest.mark.parametrize("names", [(), ("place.json", "volumes/config")])
+def test_a_run_that_restored_its_application_does_not_block_the_next(names: tuple[str, ...], root: Path) -> None:
+    """Regression: the backup location of the fault stayed, so the next ``qd chaos app`` refused the folder."""
+    for _ in range(2):
+        with own_folder(root, print):
+            (root / "backups").mkdir()
+            write(root / "backups", *names)
 
 
 def test_saved_snapshots_and_other_files_do_not_prevent_a_new_cluster(root: Path, program: Path) -> None:
