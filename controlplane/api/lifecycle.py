@@ -447,9 +447,7 @@ def _grace_s(kind: Kind, obj: Any, requested_s: int | None) -> int:
     own_s = int(obj.spec.terminationGracePeriodSeconds) if obj.spec.HasField("terminationGracePeriodSeconds") else 30
     # As soon as the object of such a pod is gone, its successor starts. So only the pod's node may confirm the end, or
     # a client that forces the deletion.
-    if is_one_copy(obj):
-        return max(1, own_s)
-    return max(1, own_s) if own_s < 0 or has_ordinal(obj) else own_s
+    return max(1, own_s) if own_s < 0 or has_ordinal(obj) or is_one_copy(obj) else own_s
 
 
 def has_ordinal(pod: Any) -> bool:
