@@ -111,7 +111,7 @@ class BackupCatalog:
         self.others: list[str] = []
         self.abandoned: set[str] = set()
         self.watch = ClockWatch(env.clock)
-        self.packs = PackWatch(files, env.clock)
+        self.packs = PackWatch(files, settings.place_id, env.clock)
 
     def close(self) -> None:
         self._files.close()

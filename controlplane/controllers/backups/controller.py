@@ -1,7 +1,8 @@
 """Runs the parts of the backup controller, and reports their state.
 
-The key ``plan`` makes all decisions, and waits only for the API. The key ``place`` reads and writes the place, and a
-key ``node|NAME`` exchanges jobs and results with one agent. So a place or an agent that hangs delays no decision.
+The key ``plan`` makes all decisions, and waits only for the API. The key ``place`` reads and writes the place, the
+key ``packs`` lists its data files, and a key ``node|NAME`` exchanges jobs and results with one agent. So a place or an
+agent that hangs delays no decision.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from controlplane.controllers.backups.catalog import BackupCatalog, OpenPlace, o
 from controlplane.controllers.backups.failover import VolumeFailovers
 from controlplane.controllers.backups.gateway import GatewayCalls
 from controlplane.controllers.backups.inventory import VolumeInventory
+from controlplane.controllers.backups.pack_watch import PackSummary
 from controlplane.controllers.backups.replaced import ReplacedDirectories
 from controlplane.controllers.backups.restores import VolumeRestores
 from controlplane.controllers.backups.saves import VolumeSaves
@@ -56,6 +58,8 @@ log = logging.getLogger("quarterdeck.backup")
 
 _PLAN: Final = "plan"
 _PLACE: Final = "place"
+#: Also the key of the ConfigMap with the ``PackSummary``.
+_PACKS: Final = "packs"
 _NODE: Final = "node|"
 #: The key of the ConfigMap with the ``WitnessedTime``.
 _TIME: Final = "time"
@@ -144,6 +148,8 @@ class BackupController(Controller):
             return await self._plan()
         if (parts := self._parts) is None:
             return None
+        if key == _PACKS:
+            return await parts.upkeep.watch_packs()
         return await (self._sync(parts) if key == _PLACE else self._exchange(parts, key.removeprefix(_NODE)))
 
     # -- decisions ---------------------------------------------------------------------------------------------------
@@ -154,7 +160,8 @@ class BackupController(Controller):
             return None
         status = BackupStatus.of(stored.data)
         time = WitnessedTime.decode(stored.data.get(_TIME, ""))
-        parts = await self._load(status, time)
+        packs = PackSummary.decode(stored.data.get(_PACKS, "")) or PackSummary()
+        parts = await self._load(status, time, packs)
         if not parts.has_synced:  # the objects may have been rewound, which only the place can tell
             return _IDLE_S
         term, is_active = parts.term, parts.term.settings.is_active_in(self._cluster_id())
@@ -179,9 +186,11 @@ class BackupController(Controller):
             await write_status(self.env.client, "volumes", report)
         if term.catalog.watch.is_outdated(time):
             await write_status(self.env.client, _TIME, term.catalog.watch.read())
+        if term.catalog.packs.summary != packs and not parts.upkeep.is_in_doubt:  # the next manager must doubt too
+            await write_status(self.env.client, _PACKS, term.catalog.packs.summary)
         return _BUSY_S if term.agents.jobs or parts.restores.is_active else _IDLE_S
 
-    async def _load(self, status: BackupStatus, time: WitnessedTime | None) -> _Parts:
+    async def _load(self, status: BackupStatus, time: WitnessedTime | None, packs: PackSummary) -> _Parts:
         env, parts, now_s = self.env, self._parts, self.env.clock.monotonic()
         if parts is not None and self._loaded[0] == status.plan and now_s - self._loaded[1] < _RELOAD_S:
             return parts
@@ -198,6 +207,7 @@ class BackupController(Controller):
             )  # fmt: skip
             if time is not None:
                 catalog.watch.resume(time)
+            catalog.packs.summary = packs
             self._loaded = None, now_s
             parts = self._parts = _Parts(BackupTerm(env, settings, self._inventory, agents, catalog, now_s), status)
         await parts.term.catalog.load()
@@ -209,6 +219,8 @@ class BackupController(Controller):
             return None
         if parts.term.settings.place:  # empty if a user has deleted the Secret
             await parts.upkeep.sync()
+        if not parts.has_synced:
+            self.enqueue(_PACKS)
         parts.has_synced = True
         self.enqueue(_PLAN)
         for node in (at for one in self._inventory.volumes().values() for at in history_of(one).unused.values()):
@@ -293,13 +305,17 @@ class BackupController(Controller):
                 report.failures[SUSPENDED] = why
             elif catalog.failure:
                 report.failures["the list of backups"] = f"cannot be compared with the location: {catalog.failure}"
+        points = self._recovery_points(term, [volume for group in protected for volume in group])
+        if term.settings.enabled and parts.upkeep.is_in_doubt:
+            report.warnings["the backup location"] = "lacks a data file that it had; a trial is checking the backups"
+            points = replace(points, has_unknown_point=True)
         notes = report.notes
         opted_out = filter(inventory.has_opted_out, (*inventory.volumes().values(), *inventory.foreign_volumes()))
         notes |= dict.fromkeys(map(claim_of, opted_out), "has opted out of backups")
         for other in catalog.others:
             notes[f"cluster {other}"] = f"keeps backups in this location; if it is gone, run `qd backup adopt {other}`"
         return replace(
-            self._recovery_points(term, [volume for group in protected for volume in group]),
+            points,
             request=parts.saves.answered,
             settled_ms=parts.replaced.settled_ms(),
             progress=_limited(report.progress),

@@ -15,6 +15,7 @@ from controlplane.base.formats.wording import counted
 from controlplane.client.backup_objects import write_status
 from controlplane.controllers.backups.agents import GATEWAY, AgentJob
 from controlplane.controllers.backups.inventory import saved_volume
+from controlplane.controllers.backups.pack_watch import LOOK_EVERY_S
 from controlplane.controllers.backups.saves import VolumeSaves
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
 from controlplane.kube.backups import BackupRequests, RestoreTrial, VolumeBackup, claim_of, is_trial_due, span_text
@@ -51,6 +52,7 @@ class PlaceUpkeep:
         self._without_backup: list[str] = []
         self._job: AgentJob | None = None
         self._is_cleaning_up = False
+        self._is_tracing_loss = False
         self._cleaned_s = self._prune_at_s = term.began_s
         self._prune_limit_s = _PRUNE_LIMIT_S
         self._prune_failure = ""
@@ -64,14 +66,28 @@ class PlaceUpkeep:
         backups may be the only good ones, so they stay. Raises FencedError."""
         term, now_s = self._term, self._term.env.clock.monotonic()
         is_due = term.settings.enabled and now_s - self._cleaned_s >= self.clean_up_every_s
-        self._is_cleaning_up = is_due and self._job is None and not self._trial.found_damage
+        self._is_cleaning_up = is_due and self._job is None and not (self._trial.found_damage or self.is_in_doubt)
         try:
             await term.catalog.sync(clean_up=self._is_cleaning_up, spared=self._trial.unreadable)
         finally:
             self._cleaned_s = now_s if self._is_cleaning_up else self._cleaned_s
             self._is_cleaning_up = False
+
+    async def watch_packs(self) -> float:
+        """Look for lost packs, and return the seconds until the next look."""
+        term = self._term
         if term.settings.enabled and term.catalog.is_own and not term.agents.of_kind("forget"):
-            await term.catalog.packs.look()
+            return await term.catalog.packs.look()
+        return LOOK_EVERY_S
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether data was lost, and no trial has found out yet which backups lack it."""
+        return self._is_tracing_loss or self._has_new_loss
+
+    @property
+    def _has_new_loss(self) -> bool:
+        return self._term.agents.found_damage or self._term.catalog.packs.has_noticed
 
     async def advance(self, requests: BackupRequests, groups: Sequence[VolumeGroup]) -> bool:
         """Start and end jobs. Return whether scheduled backups may start. Raises ApiError."""
@@ -102,7 +118,7 @@ class PlaceUpkeep:
     def _is_trial_outdated(self) -> bool:
         """Whether data may have been lost or healed since the last trial."""
         term = self._term
-        if term.agents.found_damage or term.catalog.packs.has_noticed:
+        if self._has_new_loss:
             return True
         if not self._damaged:
             return False
@@ -126,6 +142,7 @@ class PlaceUpkeep:
         self._tried, self._trial_request, self._trial_due_s = list(filter(None, current.values())), request, None
         message = VolumeJob(id=term.env.rand.token(8).hex(), read=ReadBackups(volumes=map(saved_volume, self._tried)))
         self._job = job = term.agents.start(GATEWAY, message)
+        self._is_tracing_loss = self._has_new_loss
         term.catalog.packs.has_noticed = False
         if not term.catalog.backups:
             job.status.done = True
@@ -153,6 +170,7 @@ class PlaceUpkeep:
             skipped=not (faults or self._tried), intact=intact, unreadable=unreadable,
         )  # fmt: skip
         await write_status(term.env.client, "volumes-trial", self._trial)
+        self._is_tracing_loss = False
         self._damaged = [one.volume for one in bad if term.catalog.backups.get(one.name, one).damaged]
         term.agents.found_damage = False
         self._end(job)
@@ -167,6 +185,7 @@ class PlaceUpkeep:
         if not is_due or self._trial.found_damage or self._saves.requested:
             return False
         if not term.agents.jobs:
+            term.catalog.packs.forget()
             self._job = term.agents.start(
                 GATEWAY, VolumeJob(id=term.env.rand.token(8).hex(), forget=ForgetBackups(prune=True))
             )

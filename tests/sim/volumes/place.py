@@ -6,6 +6,7 @@ import asyncio
 from collections import defaultdict
 
 from controlplane.base.errors import StorageError
+from controlplane.recovery.object_store import StoredObject
 
 
 class Place:
@@ -19,6 +20,8 @@ class Place:
         self.true_ms = {}
         self.catalogs = {}
         self.damaged = set()
+        #: The order in which packs were first listed, in place of their times.
+        self._numbers = {}
 
     async def use(self, seconds=0.0, *, writes=False):
         await asyncio.sleep(20 * seconds + 3 if self.state == "slow" else seconds)
@@ -38,7 +41,12 @@ class Place:
 
     async def packs(self):
         """Each snapshot that was ever stored has one pack, unless that is lost."""
-        return {snapshot for made in self.made.values() for snapshot in made} - self.damaged
+        stored = [snapshot for made in self.made.values() for snapshot in made]
+        return {
+            StoredObject(snapshot, 1, self._numbers.setdefault(snapshot, len(self._numbers)))
+            for snapshot in stored
+            if snapshot not in self.damaged
+        }
 
     async def remove_snapshots(self, ids):
         await self.use()

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from controlplane.controllers.backups.pack_watch import PackSummary
 from controlplane.controllers.backups.upkeep import PlaceUpkeep
 from controlplane.kube.backups import BackupRequests, RestoreTrial
 from controlplane.pb.quarterdeck.v1.backup_pb2 import VolumeJobStatus
@@ -17,6 +18,7 @@ pytestmark = pytest.mark.quick
 async def run_trial(rig: TermRig, upkeep: PlaceUpkeep, *damaged: str) -> RestoreTrial | None:
     """Answer a trial, if the controller starts one."""
     await upkeep.sync()
+    await upkeep.watch_packs()
     await upkeep.advance(BackupRequests(), [[rig.volume]])
     for job in rig.agents.of_kind("read"):
         unreadable = {one.handle: "lost" for one in job.message.read.volumes if one.snapshot in damaged}
@@ -51,6 +53,26 @@ async def test_a_loss_starts_a_trial_and_the_next_backup_another(witness: str, s
     assert trial.passed
     assert ("1 damaged backup" in trial.result) == rig.catalog.backups["v-lost"].damaged == stays_damaged
     assert await run_trial(rig, upkeep) is None
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_new_manager_doubts_the_backups_from_an_earlier_loss_until_the_trial_ends(is_lost: bool) -> None:
+    first, second = TermRig(keep_last=9), TermRig(keep_last=9)
+    first.place.made["job"] = ["old", "lost"]
+    await first.catalog.packs.look()
+
+    second.add_backup("lost")
+    second.place.made["job"] = ["old", "lost", "later"]
+    await second.place.packs()
+    second.place.damaged = {"lost"} if is_lost else set()
+    second.catalog.packs.summary = PackSummary.decode(first.catalog.packs.summary.encode())
+    passed = RestoreTrial(ended_ms=second.clock.wall_ms(), passed=True)
+    upkeep = PlaceUpkeep(second.term, SimpleNamespace(requested=False, is_active=False), passed)
+    await upkeep.watch_packs()
+    await upkeep.advance(BackupRequests(), [[second.volume]])
+    assert upkeep.is_in_doubt == is_lost
+    assert (await run_trial(second, upkeep, "lost") is not None) == is_lost
+    assert not upkeep.is_in_doubt
 
 
 async def test_a_new_manager_repeats_a_failed_trial_after_the_healing_backup() -> None:
