@@ -171,11 +171,11 @@ def _warn_about_machine(root: Path, nodes: int) -> None:
 
 
 def _name_volumes(state_dirs: Iterable[Path]) -> bool:
-    """Name the volumes that a command deletes. Return whether one of them may be in use."""
+    """Name the volumes that a command deletes. Return whether one of them may have files that no backup has."""
     notes = [note for state_dir in state_dirs for note in volumes_in(state_dir)]
     for note in notes:
         err.print(f"this deletes {note}")
-    return any(note.may_be_in_use for note in notes)
+    return any(note.may_be_in_use or not note.backup_ms for note in notes)
 
 
 def _name_losses(cluster: LocalCluster) -> bool:

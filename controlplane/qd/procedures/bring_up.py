@@ -103,7 +103,8 @@ async def bring_up(
     wanted = with_recipients(plan(**shape, archive=archive), archive_recipients)
     if is_new:
         refuse_plain_archive(wanted)
-        refuse_taken_names(root, cluster_files(root, wanted), "--folder")
+        if not new_cluster:
+            refuse_taken_names(root, cluster_files(root, wanted), "--folder")
         LocalCluster(root, wanted).check_ports()
     cluster = _open_or_create(root, wanted)
     if archive_recipients is not None:
@@ -116,7 +117,7 @@ async def bring_up(
             refuse_founding(cluster, cluster.names)
     except StorageError:  # the archive cannot be read
         if is_new:
-            _forget(cluster)
+            _forget(cluster, has_earlier_data=new_cluster)
         raise
     await refuse_old_processes(cluster)
     before = cluster.running()
@@ -160,7 +161,7 @@ async def bring_up(
     except Exception:
         _undo(cluster, before, had_pods=had_pods)
         if is_new:
-            _forget(cluster)
+            _forget(cluster, has_earlier_data=new_cluster)
         raise
     finally:
         reservation.close()
@@ -176,10 +177,13 @@ def _is_default(name: str) -> bool:
     return context is not None and context.get_parameter_source(name) in (None, ParameterSource.DEFAULT)
 
 
-def _forget(cluster: LocalCluster) -> None:
+def _forget(cluster: LocalCluster, *, has_earlier_data: bool) -> None:
     """Remove a cluster that never served. Otherwise the next start would have to use the options that failed. An
     archive and reports of chaos runs are older than this cluster, and stay."""
-    remove_own(cluster.root, cluster_files(cluster.root, cluster.spec))
+    if has_earlier_data:
+        (cluster.root / "cluster.json").unlink(missing_ok=True)
+    else:
+        remove_own(cluster.root, cluster_files(cluster.root, cluster.spec))
 
 
 def _open_or_create(root: Path, wanted: ClusterSpec) -> LocalCluster:

@@ -248,11 +248,19 @@ def test_make_clean_refuses_to_delete_a_volume_without_a_yes(root: Path) -> None
 
 
 @pytest.mark.parametrize(
-    "name", ["", "before-restore-1/r1/founding", "replicas/r1-old-1/founding", f"archive/1{AUTOMATIC[1:]}"]
+    "name",
+    [
+        "",
+        "before-restore-1/r1/founding",
+        "replicas/r1-old-1/founding",
+        f"archive/1{AUTOMATIC[1:]}",
+        "nodes/node-1/volumes/pvc-2.replaced-5/rows",
+    ],
 )
 def test_a_script_needs_a_yes_only_for_more_than_the_present_objects(name: str, root: Path) -> None:
     make_local(root)
     (root / "nodes/node-1/volumes/pvc-1").rename(root / "nodes/node-1/volumes/pvc-1.data-5")  # the volume has moved
+    note_volume(root / "nodes/node-1", "pvc-1.data-5", backup_ms=1)
     write(root, name or "kubeconfig")
     assert qd("local", "down", "--destroy").exit_code == (2 if name else 0)
 
