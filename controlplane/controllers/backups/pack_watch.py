@@ -35,7 +35,7 @@ class PackSummary(JsonRecord):
     @classmethod
     def of(cls, place_id: str, packs: Collection[StoredObject]) -> Self:
         names = "".join(sorted(f"{one.name} {one.size}\n" for one in packs))
-        newest_ns = max((one.modified_ns for one in packs), default=0)
+        newest_ns = max((one.modified_ns for one in packs), default=-1)
         return cls(place_id, newest_ns, hashlib.sha256(names.encode()).hexdigest())
 
     def is_part_of(self, packs: Collection[StoredObject]) -> bool:

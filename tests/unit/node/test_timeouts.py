@@ -51,7 +51,7 @@ async def test_a_backup_fails_if_files_change_during_the_pause(monkeypatch: pyte
 
 
 async def test_a_pause_has_failed_if_its_helper_has_resumed_the_pods(monkeypatch: pytest.MonkeyPatch) -> None:
-    helper = SimpleNamespace(stdin=MagicMock(), stdout=AsyncMock(), wait=AsyncMock(return_value=1))
+    helper = SimpleNamespace(stdin=MagicMock(), stdout=AsyncMock(), wait=AsyncMock(return_value=1), returncode=1)
     monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=helper))
     with pytest.raises(TimeoutError):
         async with pause.paused([], 600, SystemClock()):
