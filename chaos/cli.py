@@ -1,7 +1,7 @@
 """``qd chaos``: injects faults into the local cluster and judges the result.
 
 Exit codes: 0 all invariants held, 1 an invariant was violated, 2 the command cannot run like this, 4 there was too
-little evidence for a verdict (also if a fault is impossible here), 130 interrupted.
+little evidence for a verdict (also if a fault is impossible here, or an error ended the run), 130 interrupted.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
 from chaos.run.search import FaultSearch
 from chaos.run.soak import soak
-from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, reading
+from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, no_verdict_on_error, reading
 from chaos.workload.load import Rates
 from controlplane.base.errors import ConfigError
 from controlplane.base.formats.wording import counted
@@ -226,6 +226,7 @@ async def _started(settings: CliSettings, **wanted: Any) -> LocalCluster:
 @click.option("--verbose", "-v", is_flag=True, help="Also print every step and every check.")
 @output_option
 @click.pass_context
+@no_verdict_on_error()
 @coroutine
 async def demo(
     context: click.Context, /, rate: float, slack: float, seed: int | None, output: str, verbose: bool = False,
@@ -315,6 +316,7 @@ def _rates(writes: float, slack: float) -> Rates:
 @click.option("--verbose", "-v", is_flag=True, help="Print every step and every check.")
 @output_option
 @click.pass_context
+@no_verdict_on_error()
 @coroutine
 async def run(
     context: click.Context,
@@ -599,6 +601,7 @@ def _remove_left_machines(root: Path) -> bool:
 )
 @output_option
 @click.pass_context
+@no_verdict_on_error()
 @coroutine
 async def report(context: click.Context, folder: Path | None, agents: str, output: str) -> None:
     """Write the reports of a run again (HTML, JUnit, JSON), and show them. Default: the newest run at the local
@@ -636,6 +639,7 @@ async def report(context: click.Context, folder: Path | None, agents: str, outpu
 @click.option("--release", type=click.Choice([releases.newest()]), help="With --machines: test this earlier release.")
 @output_option
 @click.pass_context
+@no_verdict_on_error()
 @coroutine
 async def soak_command(
     context: click.Context,

@@ -12,6 +12,7 @@ import re
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,17 +33,33 @@ from chaos.judge.verdict import judge_history
 from chaos.report import as_dict, render, render_repeats
 from chaos.report.text import findings_as_dicts, line
 from controlplane.base.errors import ConfigError
-from controlplane.qd.cli_common.common import coroutine, err
+from controlplane.qd.cli_common.common import CommandError, coroutine, err
 from controlplane.qd.cli_common.example_files import ExampleFile
 from controlplane.qd.cli_common.options import output_option
 
-__all__ = ["EXIT_CODES", "ended_by_ctrl_c", "judge_plain", "judging", "reading", "verify"]
+__all__ = ["EXIT_CODES", "ended_by_ctrl_c", "judge_plain", "judging", "no_verdict_on_error", "reading", "verify"]
 
 EXIT_CODES: Final = {Verdict.PASS: 0, Verdict.FAIL: 1, Verdict.INCONCLUSIVE: 4}
 _STEPS: Final = 2_000_000
 #: Files and histories up to these sizes are read and judged within a second.
 _QUICK_BYTES: Final = 5_000_000
 _QUICK_OPERATIONS: Final = 5_000
+
+
+@contextmanager
+def no_verdict_on_error() -> Iterator[None]:
+    """Give an error of a command the exit code of INCONCLUSIVE instead of 1, which is reserved for FAIL."""
+    try:
+        yield
+    except CommandError as error:
+        if error.exit_code != EXIT_CODES[Verdict.FAIL]:
+            raise
+        raise CommandError(error.message, EXIT_CODES[Verdict.INCONCLUSIVE]) from error
+    except click.ClickException, click.Abort, click.exceptions.Exit:
+        raise
+    except Exception as error:
+        traceback.print_exception(error)
+        raise CommandError("error: no verdict, because of the error above", EXIT_CODES[Verdict.INCONCLUSIVE]) from error
 
 
 @click.command()
@@ -56,6 +73,7 @@ _QUICK_OPERATIONS: Final = 5_000
     help="Limit of the search, in steps of some microseconds. If it is reached, there is no verdict.",
 )
 @click.pass_context
+@no_verdict_on_error()
 @coroutine
 async def verify(context: click.Context, history: Path, output: str, steps: int) -> None:
     """Check a recorded history; - is standard input.

@@ -32,7 +32,7 @@ from chaos.judge.findings import Verdict
 from chaos.report import render_app
 from chaos.run.display import timed_printer
 from chaos.run.runner import RunResult
-from chaos.verify import EXIT_CODES
+from chaos.verify import EXIT_CODES, no_verdict_on_error
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.quantity import QuantityError, to_milli
@@ -116,6 +116,7 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
 )  # fmt: skip
 @output_option
 @click.pass_context
+@no_verdict_on_error()
 @coroutine
 async def app(
     context: click.Context,

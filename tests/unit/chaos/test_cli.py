@@ -6,6 +6,7 @@ import json
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -16,6 +17,7 @@ from chaos.judge.findings import Verdict
 from chaos.judge.verdict import judge_history
 from chaos.run.actions import catalogue
 from chaos.run.runner import RunResult
+from chaos.run.steady_state import NotSteadyError
 from chaos.workload.load import Rates
 from controlplane.qd.cli.main import cli
 from tests.unit.chaos.cli_support import qd, write
@@ -172,6 +174,17 @@ def test_an_experiment_that_is_judged_with_slack_says_so_in_its_reports(capsys: 
     assert patient.settings.budgets["leader_s"] == 30 * made.settings.budgets["leader_s"]
     assert "--slack 30" in patient.raw["description"]
     assert "--slack 30" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("error", [NotSteadyError("no pod is Ready"), TypeError("a bug")])
+@pytest.mark.parametrize("argv", [("run", "leader-kill"), ("demo",), ("soak", "--hours", "1"), ("report",)])
+def test_an_error_never_gives_the_exit_code_of_fail(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...], error: Exception
+) -> None:
+    monkeypatch.setattr(cli_module, "settings_of", Mock(side_effect=error))
+    result = qd(tmp_path, *argv)
+    assert result.exit_code == 4
+    assert str(error) in result.stderr
 
 
 @pytest.mark.parametrize("argv", [("run", "leader-kill"), ("run", "disaster", "--repeat", "3")])
