@@ -100,9 +100,6 @@ class TrialAlerts:
         fired = [span for span in self._spans if span.begin_ns >= self._fault_ns and span.fires()]
         return [one for one in self._expected if not (one.optional or any(self._fits(one, span) for span in fired))]
 
-    def has_rule(self, expected: ExpectedAlert) -> bool:
-        return expected.alert in self._rules
-
     def lasting(self) -> list[AlertSpan]:
         """Return the alerts of the last poll, except those that were there before the fault."""
         return [span for span in self._spans if not span.has_ended and span.begin_ns >= self._fault_ns]
@@ -156,7 +153,7 @@ class TrialAlerts:
         return f"{abs(after_s):.1f} s {'before' if after_s < 0 else 'after'} the fault"
 
     def _why_missing(self, expected: ExpectedAlert) -> str:
-        if not self.has_rule(expected):
+        if expected.alert not in self._rules:  # only in histories up to 0.10.0
             return f"{expected}: no rule has this name; correct the rules, or `alerts` in the experiment"
         same = [span for span in self._spans if span.name == expected.alert]
         if not same:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime
@@ -19,6 +19,7 @@ from chaos.run.prometheus import PrometheusError, TemporaryPrometheus, temporary
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.client.backup_objects import read_settings
 from controlplane.kube.backups import BackupSettings
+from controlplane.kube.encoding.config_file import nearest
 
 __all__ = ["Monitor", "Monitoring", "monitored"]
 
@@ -83,6 +84,14 @@ class Monitor:
         """Return the detail ``monitoring`` for the ``begin`` mark of a trial."""
         return {"alerts": [asdict(one) for one in expected], "rules": self._rules, "slack": self._slack}
 
+    def why_unknown(self, expected: Iterable[ExpectedAlert]) -> str:
+        """Describe the first of these alerts that no rule has, or return an empty string."""
+        for name in (one.alert for one in expected if one.alert not in self._rules):
+            close = nearest(name, self._rules)
+            advice = f"did you mean {close!r}?" if close else "correct --rules, or `alerts` in the experiment"
+            return f"no rule has the alert {name!r}; {advice}"
+        return ""
+
     def follow(self, mark: Mark) -> None:
         """Take note of a mark of a trial. Polls are recorded from its first mark until :meth:`end_trial`."""
         self._marks.append(mark)
@@ -101,8 +110,7 @@ class Monitor:
 
     async def until_fired(self, within_s: float) -> bool:
         """Wait until the expected alerts have fired. Return whether they have."""
-        await self._until(lambda alerts: not any(map(alerts.has_rule, alerts.missing())), self._slack * within_s)
-        return not TrialAlerts(self._marks).missing()
+        return await self._until(lambda alerts: not alerts.missing(), self._slack * within_s)
 
     async def until_ended(self, within_s: float) -> bool:
         """Wait until the alerts of the faults have ended. Return whether they have.

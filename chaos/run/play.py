@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError
-from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
+from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment, names
 from chaos.faults import REGISTRY
 from chaos.faults.services import ServiceFault
 from chaos.judge.budgets import TrialBudgets
@@ -123,7 +123,7 @@ class _Play:
     async def _may_begin(self) -> bool:
         """Check the set-up, the safeguards and the steady state."""
         experiment = self._experiment
-        if why := next(obstacles(self._trial.cluster, experiment), ""):
+        if why := next(obstacles(self._trial.cluster, experiment), "") or self._unknown_alert():
             self._impossible(why)
         else:
             await self._marking_errors(self._check_services(), "the set-up")
@@ -135,6 +135,15 @@ class _Play:
                 self._log.stopped_by = safeguard
                 return False
         return await self._hypothesis(self._log.before, "before")
+
+    def _unknown_alert(self) -> str:
+        """Look for an alert without a rule. The user's rules may lack the optional alerts of an included experiment."""
+        if (monitor := self._trial.monitor) is None:
+            return ""
+        is_included = self._experiment.name in names()
+        return monitor.why_unknown(
+            one for one in self._experiment.settings.alerts if not (one.optional and is_included)
+        )
 
     async def _check_services(self) -> None:
         cluster = self._trial.cluster

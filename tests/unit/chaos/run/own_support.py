@@ -122,7 +122,7 @@ class Played:
         return self.report.trials[0].verdict.value
 
 
-async def play(raw: dict[str, Any], steady_state: Any = None, kv: Any = None) -> Played:
+async def play(raw: dict[str, Any], steady_state: Any = None, kv: Any = None, monitor: Any = None) -> Played:
     """Play and judge an experiment in the current folder."""
     on, local = cluster(Path.cwd())
     Path("kubeconfig").touch()  # noqa: ASYNC240
@@ -134,7 +134,7 @@ async def play(raw: dict[str, Any], steady_state: Any = None, kv: Any = None) ->
         Recorder(Path("history.jsonl"), Header("t", "/t/", "now", []), on.clock) as recorder,
         patch.object(TestCluster, "look", AsyncMock(return_value=on.seen)),
     ):
-        trial = Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run", recorder=recorder)
+        trial = Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run", recorder=recorder, monitor=monitor)
         log = await play_trial(trial, read, steady_state or AsyncMock(), 1)
     return Played(judge_history(load(recorder.path)), log, local.calls)
 

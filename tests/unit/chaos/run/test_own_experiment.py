@@ -16,6 +16,7 @@ from chaos.experiment.file import Experiment, names, parse, read
 from chaos.report.text import render_brief
 from chaos.run import runner
 from chaos.run.actions import catalogue
+from chaos.run.monitoring import Monitor
 from chaos.run.steady_state import NotSteadyError
 from controlplane.base.errors import ConfigError
 from controlplane.client.etcd_client import Acknowledged
@@ -244,6 +245,21 @@ async def test_a_probe_that_cannot_judge_gives_no_verdict(strategy: str, func: s
     played = await play(experiment(fault(), mine) if strategy == "method" else raw)
     assert played.verdict == "INCONCLUSIVE"
     assert ("lots" if func == "orders" else "ordres") in played.log.impossible
+
+
+@pytest.mark.parametrize("is_optional", [False, True])
+async def test_a_misspelt_alert_gives_no_verdict_and_no_fault(is_optional: bool) -> None:
+    groups = [{"rules": [{"name": "Down", "type": "alerting"}]}]
+    prometheus = Mock(number=AsyncMock(return_value=9), groups=AsyncMock(return_value=groups))
+    on, _ = cluster(Path.cwd())
+    on.clock = Mock(monotonic=Mock(side_effect=range(1000)), sleep=AsyncMock())
+    monitor = Monitor(prometheus, on, Mock(), slack=1)
+    await monitor.prepare()
+    raw = experiment(fault())
+    raw["extensions"][0]["alerts"] = [{"alert": "Down"}, {"alert": "Dwon", "optional": is_optional}]
+    played = await play(raw, monitor=monitor)
+    assert (played.verdict, played.log.run) == ("INCONCLUSIVE", [])
+    assert played.log.impossible == "no rule has the alert 'Dwon'; did you mean 'Down'?"
 
 
 async def test_expected_alerts_are_skipped_without_prometheus() -> None:
