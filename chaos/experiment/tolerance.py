@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
+from difflib import get_close_matches
 from typing import Any, Final
 
 from chaos.cluster.undo import JSON, ImpossibleError
@@ -20,6 +21,10 @@ __all__ = ["AnswerShape", "json_path", "why_unfit", "within"]
 AnswerShape = type | tuple[str, ...] | None
 #: The beginning of a JSONPath, up to its first ``[*]``, ``.*`` or filter outside of quotes.
 _BEFORE_SEARCH: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|\\.|(?!\[\s*[*?]|\.\*).)*""", re.DOTALL)
+_FILTER: Final = re.compile(r"""\[\?\(\s*@(?P<field>[^=\]]*?)\s*==?\s*(?P<quote>["']).*?(?P=quote)\s*\)\]""")
+_LAST_FIELD: Final = re.compile(r"""(?:\.|\[\s*["'])(?P<name>[\w-]+)(?:["']\s*\])?$""")
+#: Names that are this similar differ by a typo. ``creationTimestamp`` and ``deletionTimestamp`` have 0.82.
+_SIMILARITY_MIN: Final = 0.85
 
 
 def within(answer: Any, tolerance: JSON) -> bool:
@@ -30,7 +35,7 @@ def within(answer: Any, tolerance: JSON) -> bool:
     is a choice.
 
     Raises:
-        ImpossibleError: the answer lacks the field that ``target`` names.
+        ImpossibleError: the answer lacks the field that ``target`` names, or shows that a JSONPath is misspelt.
     """
     if isinstance(tolerance, dict):
         if target := tolerance.get("target"):
@@ -117,10 +122,31 @@ def _has_path(answer: Any, tolerance: Mapping[str, Any]) -> bool:
     found = find(json_path(tolerance["path"]), answer)
     if not found and not _was_searched(answer, tolerance["path"].strip()):
         return False
+    expects_nothing = tolerance["expect"] == [] if "expect" in tolerance else tolerance.get("count") == 0
+    if expects_nothing and not found:
+        _check_spelling(answer, tolerance["path"].strip())
     if "expect" in tolerance:
         expected = tolerance["expect"]
         return found == (expected if isinstance(expected, list) else [expected])
     return bool(found) if tolerance.get("count") is None else len(found) == tolerance["count"]
+
+
+def _check_spelling(answer: Any, path: str) -> None:
+    """Raise ImpossibleError if no item has the field of a filter, or if the last field exists only in another spelling.
+
+    A last field that is merely absent is no slip: ``$.orders[*].error`` must find nothing while all is well.
+    """
+    for match in _FILTER.finditer(path):
+        items = find(json_path(_FILTER.sub("[*]", path[: match.end()])), answer)
+        if items and not any(find(json_path(match["field"]), item) for item in items):
+            raise ImpossibleError(f"no item of the answer has the field @{match['field']} of the tolerance's filter")
+    parents = find(json_path(_FILTER.sub("[*]", path))[:-1], answer)
+    fields = {name.lower(): name for parent in parents if isinstance(parent, dict) for name in parent}
+    last = _LAST_FIELD.search(path)
+    if last is None or any(isinstance(parent, dict) and last["name"] in parent for parent in parents):
+        return
+    if close := get_close_matches(last["name"].lower(), fields, 1, _SIMILARITY_MIN):
+        raise ImpossibleError(f"the answer lacks the field {last['name']!r}; did you mean {fields[close[0]]!r}?")
 
 
 def _was_searched(answer: Any, path: str) -> bool:

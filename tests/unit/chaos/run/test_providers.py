@@ -148,6 +148,8 @@ def test_the_journal_gets_no_cookies() -> None:
         ({"type": "jsonpath", "target": "body", "path": '$.ordres[?(@.state = "lost")].id', "count": 0}, False),
         ({"type": "jsonpath", "target": "body", "path": "$.ordres[*]", "expect": []}, False),
         ({"type": "jsonpath", "target": "body", "path": "$.orders.state", "count": 0}, False),
+        ({"type": "jsonpath", "target": "body", "path": "$.orders[*].error", "count": 0}, True),
+        ({"type": "jsonpath", "target": "body", "path": '$.orders[?(@.id = "1")].state', "count": 0}, True),
         ({"type": "jsonpath", "target": "body", "path": "$.orders[2]", "count": 0}, True),
         ({"type": "jsonpath", "target": "status", "path": "$.errors", "count": 0}, False),
     ],
@@ -155,6 +157,22 @@ def test_the_journal_gets_no_cookies() -> None:
 def test_tolerances_of_an_http_answer(tolerance: Any, met: bool) -> None:
     body = '{"orders": [{"id": 1}, {"id": 2, "state": "paid"}]}'
     assert within({"status": 204, "headers": {}, "body": body}, tolerance) is met
+
+
+@pytest.mark.parametrize("nothing", [{"count": 0}, {"expect": []}])
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        ('$.orders[?(@.status = "lost")]', "no item of the answer has the field @.status"),
+        ('$.orders[?(@.state = "late")].eror', "did you mean 'error'"),
+        ("$.orders[*]['Error']", "did you mean 'error'"),
+        ("$.order", "did you mean 'orders'"),
+    ],
+)
+def test_a_misspelt_path_that_should_find_nothing_gives_no_verdict(path: str, message: str, nothing: Any) -> None:
+    tolerance = {"type": "jsonpath", "path": path, **nothing}
+    with pytest.raises(ImpossibleError, match=message):
+        within({"orders": [{"id": 1}, {"id": 2, "state": "lost", "error": "full"}]}, tolerance)
 
 
 @pytest.mark.usefixtures("received")
