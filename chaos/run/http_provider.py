@@ -14,7 +14,7 @@ from yarl import URL
 
 from chaos.cluster.addresses import resolve_url
 from chaos.cluster.machine_cluster import require_machines
-from chaos.cluster.undo import JSON, DeviationError
+from chaos.cluster.undo import JSON, DeviationError, ImpossibleError
 from chaos.experiment.providers import HttpCall, is_json
 from chaos.run.trial import Trial
 from chaos.workload.url_client import BODY_BYTES_MAX, failure_reason
@@ -69,6 +69,7 @@ async def send(trial: Trial, call: HttpCall) -> dict[str, JSON]:
 
     Raises:
         DeviationError: there was no complete answer.
+        ImpossibleError: the headers or the arguments cannot be sent.
         ConfigError, ApiError: the host names a Service or an Ingress whose address is unknown.
     """
     retries = call.max_retries
@@ -80,6 +81,8 @@ async def send(trial: Trial, call: HttpCall) -> dict[str, JSON]:
             if not retries or not (unsent or call.method in _IDEMPOTENT):
                 raise DeviationError(f"{call.says}: {_reason(error)}") from error
             retries -= 1
+        except ValueError as error:  # its text may quote a secret
+            raise ImpossibleError(f"{call.says} cannot be sent; check its headers and arguments") from error
 
 
 async def _attempt(trial: Trial, call: HttpCall) -> dict[str, JSON]:

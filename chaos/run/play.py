@@ -329,7 +329,11 @@ class _Play:
             task.cancel()
         for result in await asyncio.gather(*tasks, return_exceptions=True):
             # The first error was already raised. This reports the other tasks that failed at the same time.
-            if isinstance(result, QuarterdeckError) and str(result) not in self._told:
+            if not isinstance(result, QuarterdeckError) or str(result) in self._told:
+                continue
+            if isinstance(result, ImpossibleError | ConfigError | FaultError):
+                self._impossible(str(result))
+            else:
                 self._deviate("in the background", str(result))
 
     def _impossible(self, reason: str) -> None:

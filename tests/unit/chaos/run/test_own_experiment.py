@@ -262,6 +262,18 @@ async def test_a_misspelt_alert_gives_no_verdict_and_no_fault(is_optional: bool)
     assert played.log.impossible == "no rule has the alert 'Dwon'; did you mean 'Down'?"
 
 
+async def test_two_slips_in_the_background_give_no_verdict() -> None:
+    slips = [fault(target=f"pod/{name}") | {"background": True} for name in ("wbe-1", "wbe-2")]
+    assert (await play(experiment(*slips))).verdict == "INCONCLUSIVE"
+
+
+async def test_a_request_that_cannot_be_encoded_gives_no_verdict() -> None:
+    request = {"type": "http", "url": "http://shop.example/", "arguments": {"name": "\ud800"}}
+    played = await play(experiment(probe(provider=request, tolerance=200)))
+    assert played.verdict == "INCONCLUSIVE"
+    assert "cannot be sent" in played.log.impossible
+
+
 async def test_expected_alerts_are_skipped_without_prometheus() -> None:
     raw = experiment(fault())
     raw["extensions"][0]["alerts"] = [{"alert": "Mine"}]
