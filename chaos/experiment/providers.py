@@ -291,7 +291,7 @@ class ProviderReader(ValueReader):
     def _http(self, provider: Mapping[str, Any], written_url: str, where: str) -> HttpCall:
         url = self._url(provider, where)
         method = self.text(provider.get("method", "GET"), f"{where}.method").upper()
-        if not _TOKEN.fullmatch(method):
+        if not re.fullmatch(r"[A-Z][A-Z_-]*", method):
             self.refuse(f"{where}.method", f"{method!r}: is not an HTTP method")
         written = self.mapping(provider.get("headers", {}), f"{where}.headers")
         headers = {name: str(value).strip() for name, value in written.items() if value is not None}

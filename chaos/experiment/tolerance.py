@@ -25,6 +25,9 @@ _FILTER: Final = re.compile(r"""\[\?\(\s*@(?P<field>[^=\]]*?)\s*==?\s*(?P<quote>
 _LAST_FIELD: Final = re.compile(r"""(?:\.|\[\s*["'])(?P<name>[\w-]+)(?:["']\s*\])?$""")
 #: Names that are this similar differ by a typo. ``creationTimestamp`` and ``deletionTimestamp`` have 0.82.
 _SIMILARITY_MIN: Final = 0.85
+_HTTP_STATUSES: Final = range(100, 1_000)
+#: A negative status is the signal that has ended the process.
+_EXIT_STATUSES: Final = range(-64, 256)
 
 
 def within(answer: Any, tolerance: JSON) -> bool:
@@ -85,7 +88,8 @@ def why_unfit(tolerance: JSON, shape: AnswerShape) -> str:
 def _why_unfit_for_fields(tolerance: JSON, fields: tuple[str, ...]) -> str:
     if not isinstance(tolerance, dict):
         statuses = tolerance if isinstance(tolerance, list) else [tolerance]
-        if statuses and all(type(one) is int for one in statuses):
+        possible = _HTTP_STATUSES if "headers" in fields else _EXIT_STATUSES
+        if statuses and all(type(one) is int and one in possible for one in statuses):
             return ""
         return f"must be a status or a list of statuses, or have a type and one of the targets {', '.join(fields)}"
     if "target" in tolerance:
