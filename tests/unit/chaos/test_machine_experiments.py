@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from chaos import releases
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.selectors import ObservedCluster, TargetError, resolve
 from chaos.experiment.file import names, parse, read
@@ -91,7 +92,7 @@ def test_a_load_must_fit_the_kind_of_cluster(settings: dict[str, Any], message: 
     [
         (["run", "plug-holder"], "need root; run the command with sudo"),
         (["run", "--machines"], "need root; run the command with sudo"),
-        (["run", "leader-kill", "--release", "0.9.0"], "--release is only for experiments that create"),
+        (["run", "leader-kill", "--release", releases.newest()], "--release is only for experiments that create"),
         (["run", "plug-holder", "--agents", "127.0.0.1:1"], "cannot run with --agents"),
         (["run", "--dry-run", "plug-holder"], "qd chaos describe plug-holder"),
     ],

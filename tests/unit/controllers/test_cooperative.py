@@ -12,6 +12,7 @@ from controlplane.api.rules.apps import default_daemon_set
 from controlplane.base.clock import ManualClock
 from controlplane.base.event_loop import cooperative
 from controlplane.base.event_loop.cooperative import Parts, call_cooperatively, let_others_run, run_cooperatively
+from controlplane.controllers.cluster_time import ages_at
 from controlplane.controllers.network import endpointslice_decide
 from controlplane.controllers.workloads import daemonset_decide, replicaset_decide
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
@@ -51,7 +52,7 @@ def of_daemon_set() -> Parts[object]:
     default_daemon_set(made)
     nodes = [node(f"n{i}") for i in range(MANY)]
     return daemonset_decide.decide(
-        made, "r1", nodes, [], node_is_up=lambda _name: True, ready_for_s=lambda _pod: 9.0, now_s=1
+        made, "r1", nodes, [], node_is_up=lambda _name: True, ready_for_s=lambda _pod: 9.0, age_s=ages_at(1)
     )
 
 

@@ -137,7 +137,8 @@ def _look_at_sizes(rig: Rig, folder: Path) -> None:
         assert "a `user` wrote this" in window.run("return document.querySelector('#events').textContent")
 
         # The cluster grows to 800 pods while the user reads the Events, with the focus on a pod that will move.
-        window.click("#recent summary")
+        # An update may move the element between the driver's aim and its click, so a script clicks it.
+        window.run("document.querySelector('#recent summary').click()")
         focused = "#nodes [data-key='default/web-7'] button"
         window.run("document.querySelector(arguments[0]).focus(); scrollTo(0, document.body.scrollHeight)", focused)
         before = bottom("#events")
