@@ -91,7 +91,7 @@ async def _returns_at_once(*_arguments):
     """The command does not wait for its orders."""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("invariant", "first", "target", "bug"),
     [
