@@ -193,6 +193,11 @@ class GarbageCollector(Controller):
         verdict = decide_owner(meta, [d.metadata for _, d in dependents], in_circle=in_circle)
         if isinstance(verdict, Keep):
             return
+        if verdict == DropFinalizer(FOREGROUND) and len(meta.finalizers) > 1:
+            # Another finalizer keeps the owner, so nothing would collect the dependents that do not block it later.
+            for dependent_row, dependent in dependents:
+                if not dependent.metadata.HasField("deletionTimestamp"):
+                    await self.reconcile(_key(dependent_row, dependent))
         changed = row.message()
         changed.CopyFrom(owner)
         if isinstance(verdict, DropFinalizer):
