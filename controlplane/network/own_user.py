@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 import socket
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import psutil
 
@@ -57,12 +58,26 @@ def socket_owner(client: _Address, server: _Address, protocol: int) -> tuple[int
 
 
 def _is_held_by_own_process(client: _Address, server: _Address) -> bool:
-    """Search this user's processes for the client's socket. The newest process is the most likely one."""
-    for pid in (os.getpid(), *reversed(psutil.pids())):
-        with suppress(psutil.Error):  # the process has ended, or hides its sockets
-            process = psutil.Process(pid)
-            if process.uids().effective != os.geteuid():
-                continue
-            if any((one.laddr, one.raddr) == (client, server) for one in process.net_connections("tcp4")):
-                return True
+    """Search the processes for the client's socket. That is slow, but works on every system."""
+    for pid, near, far in _connections():
+        if pid is not None and far and (_as_ipv4(near), _as_ipv4(far)) == (client, server):
+            with suppress(psutil.Error):  # the process has ended
+                return psutil.Process(pid).uids().effective in (0, os.geteuid())
     return False
+
+
+def _as_ipv4(address: _Address) -> _Address:
+    """gRPC's clients connect from sockets of IPv6."""
+    return address[0].removeprefix("::ffff:"), address[1]
+
+
+def _connections() -> Iterator[tuple[int | None, Any, Any]]:
+    """Yield the process and both ends of each TCP connection that this user may see."""
+    try:
+        found = psutil.net_connections("tcp")
+    except psutil.AccessDenied:  # macOS shows them only for one process at a time
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):  # the process has ended, or belongs to another user
+                yield from [(process.pid, one.laddr, one.raddr) for one in process.net_connections("tcp")]
+    else:
+        yield from ((one.pid, one.laddr, one.raddr) for one in found)

@@ -15,6 +15,7 @@ import select
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -75,7 +76,9 @@ class ProcessIdentity:
 
 
 def boot_id() -> str:
-    """Return the ID of the machine's current boot."""
+    """Return the ID of the machine's current boot. Empty on other systems than Linux, where nodes are simulated."""
+    if sys.platform != "linux":
+        return ""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from chaos.cluster.undo import DeviationError
+from chaos.cluster.undo import DeviationError, ImpossibleError
 from chaos.run.promql import promql
 from tests.e2e.prometheus import get
 from tests.e2e.support import PATIENCE_S, wait_until
@@ -42,7 +42,6 @@ async def test_a_scalar_or_a_single_series_gives_its_number(url: str, query: str
         ("missing", "found no series"),
         ("vector(0) / 0", "gives nan"),
         ("1 / 0", "gives inf"),
-        ("sum(", "refused the query: .*parse error"),
         ("up[1m]", "gives a 'matrix'"),
         ('"1"', "gives a 'string'"),
         ('vector(1) or label_replace(vector(1), "a", "b", "", "")', "found 2 series"),
@@ -51,6 +50,11 @@ async def test_a_scalar_or_a_single_series_gives_its_number(url: str, query: str
 async def test_any_other_result_is_a_deviation(url: str, query: str, message: str) -> None:
     with pytest.raises(DeviationError, match=message):
         await promql(TRIAL, url, query)
+
+
+async def test_an_invalid_query_is_no_deviation_but_impossible(url: str) -> None:
+    with pytest.raises(ImpossibleError, match=r"refused the query: .*parse error"):
+        await promql(TRIAL, url, "sum(")
 
 
 async def test_a_wrong_address_is_a_deviation(url: str) -> None:

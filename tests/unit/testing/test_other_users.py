@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from contextlib import contextmanager, suppress
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -42,12 +43,14 @@ def is_served(address: tuple[str, int], user: int) -> bool:
     return False
 
 
-@pytest.mark.parametrize("has_netlink", [True, False])
-def test_a_client_counts_only_while_this_user_holds_its_socket(monkeypatch, has_netlink):
+@pytest.mark.parametrize("system", ["Linux", "Linux without netlink", "macOS"])
+def test_a_client_counts_only_while_this_user_holds_its_socket(monkeypatch, system):
     """The kernel reports root as the user of a closed socket, whose request may still be unread."""
-    if not has_netlink:
+    if system != "Linux":
         monkeypatch.delattr(socket, "AF_NETLINK")
-        monkeypatch.setattr(psutil, "pids", list)
+    if system == "macOS":
+        monkeypatch.setattr(psutil, "net_connections", Mock(side_effect=psutil.AccessDenied))
+        monkeypatch.setattr(psutil, "process_iter", lambda: [psutil.Process()])
     client = socket.socket()
     with accepted_from(client) as connection:
         assert is_from_own_user(connection)
